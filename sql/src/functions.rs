@@ -78,6 +78,18 @@ fn register_conversions(database: &Connection) -> rusqlite::Result<()> {
     unary(database, "json_scalar", |cell| {
         Ok(json::scalar(&cell.to_string()))
     })?;
+    unary(database, "json_text", |cell| {
+        Ok(match &cell {
+            Cell::Text(json) if json.starts_with(['"', 'n']) => json::scalar(json),
+            _ => cell,
+        })
+    })?;
+    unary(database, "numeric_text", |cell| {
+        Ok(match cell {
+            Cell::Real(real) if real.fract() == 0.0 => Cell::Text(format!("{:.0}", real + 0.0)),
+            other => other,
+        })
+    })?;
     unary(
         database,
         "json_exact",

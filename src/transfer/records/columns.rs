@@ -88,9 +88,15 @@ impl Column {
             _ if self.is_text => Ok(None),
             (Some(Example { line, text }), _) => {
                 self.is_text = true;
-                Ok((self.has_numbers || self.has_booleans).then(|| {
-                    format!("column {name:?} is stored as text, because line {line} has {text:?}")
-                }))
+                let is_amount =
+                    number(text.trim_matches(['$', '€', '£', '¥', '%', ' ']), Some('.')).is_some();
+                Ok(
+                    (self.has_numbers || is_amount || self.has_booleans).then(|| {
+                        format!(
+                            "column {name:?} is stored as text, because line {line} has {text:?}"
+                        )
+                    }),
+                )
             }
             (None, Some(Example { line, text })) => Err(format!(
                 "line {line}: the number {text:?} in column {name:?} is ambiguous; \

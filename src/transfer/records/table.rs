@@ -93,14 +93,24 @@ pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, Tran
     }
     let mut table = Table::new(header, options).map_err(|problem| invalid(path, problem))?;
     let mut rows = table.body(path)?;
+    let mut total_line = None;
     while let Some(row) = table
         .next_row(&mut rows)
         .map_err(|error| invalid(path, format!("line {}: {error}", rows.line)))?
     {
+        let key = row[table.header.key].to_lowercase();
+        total_line = ["total", "totals", "grand total", "sum"]
+            .contains(&&*key)
+            .then_some(rows.line);
         for (column, cell) in table.columns.iter_mut().zip(&row) {
             column.observe(cell, rows.line, table.notation);
         }
     }
+    notices.extend(
+        total_line.map(|line| {
+            format!("line {line} looks like a row of totals, but is stored as a record")
+        }),
+    );
     for column in &mut table.columns {
         notices.extend(column.finish().map_err(|problem| invalid(path, problem))?);
     }

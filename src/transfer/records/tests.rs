@@ -128,3 +128,13 @@ fn values_are_stored_as_written() {
         [pair("k", "1,5")]
     );
 }
+
+#[test]
+fn titles_totals_and_amounts_are_reported() {
+    let file = tempfile::NamedTempFile::with_suffix(".csv").unwrap();
+    std::fs::write(&file, "Sales\nid,price\na,$5\nTotal,$5").unwrap();
+    let notices = open(file.path(), &by_id()).unwrap().notices.join("\n");
+    for expected in ["above the header", "line 4 looks like", "stored as text"] {
+        assert!(notices.contains(expected), "{notices}");
+    }
+}

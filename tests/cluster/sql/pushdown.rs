@@ -53,7 +53,10 @@ fn condition(rng: &mut SeededRng, depth: u32) -> String {
         return match rng.below(4) {
             0 => format!("t.f LIKE '{pattern}%'"),
             1 => format!("t.n IN (3, '4', {})", pick(rng, &constant)),
-            2 => format!("t.n {operator} {}", pick(rng, &constant)),
+            2 => format!(
+                "t.n {operator} {}",
+                pick(rng, &constant).replace("'a'", "'4'")
+            ),
             _ => format!("t.f {operator} {}", pick(rng, &constant)),
         };
     }

@@ -60,6 +60,10 @@ async fn in_subquery_returns_each_matching_row_once() {
             "SELECT key FROM t WHERE ref = ANY (SELECT n FROM t)",
             "0008 7",
         ),
+        (
+            "SELECT key FROM t WHERE key IN (SELECT n + 0.0 FROM t)",
+            "0008 7",
+        ),
         // The replicas do not sum text, so this falls back to the rows.
         ("SELECT sum(ref) FROM t", "24"),
         (

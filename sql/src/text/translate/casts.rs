@@ -39,7 +39,9 @@ pub(super) struct TypeName {
 impl Expr {
     /// Spells a boolean as `true` or `false`, for use as text.
     pub(super) fn spelled(self) -> Expr {
-        if self.ty.is_boolean() {
+        if let Form::Member(json) = &self.form {
+            Expr::new(format!("json_text({json})"), TEXT)
+        } else if self.ty.is_boolean() {
             self.call("boolean_text", TEXT)
         } else {
             self
@@ -156,12 +158,14 @@ impl Translator<'_> {
             Type::Of(kind)
         };
         self.uses_time_zone |= (operand.ty == TIMESTAMPTZ) != (ty == TIMESTAMPTZ);
-        let long = operand
-            .untyped_text()
-            .and_then(number::parse)
-            .filter(|it| matches!(it, Cell::Text(_)));
-        let cast = match (kind, &operand.form, long) {
-            (Kind::Numeric, _, Some(long)) => Expr::number(long),
+        let cast = match (
+            kind,
+            &operand.form,
+            operand.untyped_text().and_then(number::parse),
+        ) {
+            (Kind::Numeric, _, Some(long @ Cell::Text(_))) => Expr::number(long),
+            (Kind::Numeric, _, Some(number)) => Expr::constant(number, ty),
+            (Kind::Text, Form::Member(_), _) => return Ok(operand.spelled()),
             (Kind::Numeric, ..) if operand.ty == NUMERIC => operand.call("", NUMERIC),
             (Kind::Json, ..) => return Ok(operand.spelled().call("json", JSON)),
             (Kind::Text, ..) if operand.ty.is_boolean() => return Ok(operand.spelled()),
@@ -254,7 +258,7 @@ impl Translator<'_> {
     pub(super) fn encode(&mut self, expr: &mut Expr, ty: Type) -> Result<()> {
         match ty {
             _ if expr.ty == ty => {}
-            NUMERIC => *expr = Expr::new(&expr.sql, ty).collated(),
+            NUMERIC => *expr = expr.call("numeric_text", ty).collated(),
             Type::Of(kind) if ty.is_encoded() => *expr = self.cast(expr.clone(), kind)?,
             _ => {}
         }

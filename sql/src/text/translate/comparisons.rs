@@ -180,7 +180,7 @@ impl Translator<'_> {
     }
 
     /// Converts text that is compared with a number, a boolean or JSON.
-    fn adapt_text(&mut self, text: &mut Expr, other: &Expr, is_ordering: bool) -> Result<()> {
+    fn adapt_text(&mut self, text: &mut Expr, other: &mut Expr, is_ordering: bool) -> Result<()> {
         if text.ty == JSON && other.ty == JSON {
             if is_ordering {
                 return Err(SqlError::unsupported(
@@ -200,7 +200,16 @@ impl Translator<'_> {
             TEXT | JSON if other.ty.is_boolean() => {
                 *text = self.cast(text.clone(), Kind::Boolean)?
             }
+            TEXT if is_ordering && matches!(text.form, Form::Constant(_)) => {
+                *text = self.cast(text.clone(), Kind::Numeric)?
+            }
             TEXT | JSON if !has_affinity => *text = text.call("to_number", Type::Number),
+            // Gives a computed number the affinity of a column, so that `07` and `7` both equal 7.0.
+            TEXT if !is_stored(other)
+                && !matches!(other.form, Form::Constant(Cell::Integer(_) | Cell::Null)) =>
+            {
+                *other = Expr::new(format!("CAST({} AS NUMERIC)", other.sql), other.ty)
+            }
             Type::Dynamic if !is_stored(text) => {
                 *text = text.call("number_if_valid", Type::Mixed);
             }

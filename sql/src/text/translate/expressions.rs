@@ -136,10 +136,9 @@ impl Translator<'_> {
             }
             "->" => JSON,
             "->>" => {
-                return Ok(Expr::new(
-                    format!("json_scalar({} -> {})", left.sql, right.sql),
-                    Type::Dynamic,
-                ));
+                let json = format!("{} -> {}", left.sql, right.sql);
+                return Ok(Expr::new(format!("json_scalar({json})"), Type::Dynamic)
+                    .with_form(Form::Member(json)));
             }
             _ if level == Precedence::Bitwise => {
                 for operand in [&mut left, &mut right] {

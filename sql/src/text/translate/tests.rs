@@ -79,6 +79,8 @@ fn casts_and_operators_match_postgres() {
         ("round(age, -1)", "40"),
         ("age::numeric / 8", "4.5"),
         ("5.5 % 2", "1.5"),
+        ("(doc ->> 'b')::text", "true"),
+        ("coalesce(age::numeric, 18446744073709551615) || '!'", "36!"),
         ("CAST(made AS varchar(4))", "2026"),
         ("doc ->> 'id'", "18446744073709551615"),
         ("18446744073709551615 > 18446744073709551614", "1"),
@@ -117,6 +119,7 @@ fn refusals_name_the_construct_or_the_value() {
         ("made::date + 1", "+ on a date"),
         ("age * 9223372036854775807", "64 bits"),
         ("json_extract(doc, '$.id')", "64 bits"),
+        ("age > '2026-01-01'", "is not a number"),
         ("doc[1]", "subscript"),
         ("'1' || age + 1", "|| next to +"),
         ("extract(year FROM made)", "EXTRACT"),
@@ -152,7 +155,7 @@ fn sqlite_syntax_keeps_its_names_and_values() {
         row.unwrap_or_else(|error| panic!("{sql}: {error}"))
     };
     for text in [
-        "SELECT [age], `AGE` x, t.*, 0x10, ~age & 7, x'00', age+1, 'a::b $1' /* ~ */ FROM main.t LIMIT 0, 1",
+        "SELECT [age], `AGE` x, t.*, 0x10, ~age & 7, x'00', age+1, /* ~ */ 'a::b $1' FROM main.t LIMIT 0, 1",
         "SELECT age == 36, age NOT NULL, age ISNULL, age IS NOT DISTINCT FROM 1, CAST(1.7 AS INTEGER) FROM t",
         "SELECT sum(age) FILTER (WHERE admin) OVER (w ROWS BETWEEN 1 PRECEDING AND CURRENT ROW) FROM t WINDOW w AS (ORDER BY made)",
         "SELECT * FROM (t a NATURAL JOIN t b) LEFT OUTER JOIN t c USING (age) ORDER BY age",

@@ -96,6 +96,8 @@ pub(super) enum Form {
     Column,
     Array(Vec<Expr>),
     Row(Vec<Expr>),
+    /// `a ->> b`, with the SQL of `a -> b`.
+    Member(String),
     /// `a || b` without parentheses.
     Concatenation,
     Other,
