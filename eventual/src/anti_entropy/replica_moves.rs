@@ -112,10 +112,14 @@ impl EventualNode {
     /// Whether the current primaries of a range that moved away have all of this node's data.
     pub fn has_handed_off(&self, range: RangeId) -> bool {
         let inner = &self.inner;
-        // Without a replica or an eventual store there is nothing to hand over.
-        inner.placement(range).is_err()
-            || !self.has_replica(range)
-            || inner.move_state.handed_off.lock().contains(&range)
+        if inner.placement(range).is_err() {
+            // The range has no eventual store.
+            return true;
+        }
+        // Open even an unused replica: its handoff makes the new primary fill. Otherwise further moves could
+        // leave the range without any filled replica.
+        let has_no_replica = inner.replica(range).is_err() && !self.has_replica(range);
+        has_no_replica || inner.move_state.handed_off.lock().contains(&range)
     }
 }
 
@@ -174,7 +178,10 @@ impl Inner {
                 .all(|node| sources.others.contains(node)),
             "a new primary serves no reads: only the range's other replicas count towards filling it"
         );
-        let is_complete = sources.is_enough(placement.holders.primaries.len(), &placement.leaving);
+        // Release 2 could move all replicas of a `mixed` range without filling any. No other node has its writes.
+        let has_all_sources = placement.has_log && sources.compared.len() == sources.others.len();
+        let is_complete = has_all_sources
+            || sources.is_enough(placement.holders.primaries.len(), &placement.leaving);
         if is_complete {
             all.remove(&range);
         }

@@ -173,3 +173,16 @@ fn a_node_is_drained_and_removed() {
         assert!(catalog.node(drained).unwrap().removed);
     });
 }
+
+#[test]
+fn eventual_reads_work_after_every_replica_of_an_unused_store_has_moved() {
+    with_cluster(29, |world| async move {
+        fill(&world, "default", "linearizable").await;
+        let (range, held, mut free) = holders(&world, "default");
+        for from in held {
+            move_replica(&world, range, from, free).await;
+            free = from;
+        }
+        check(&world, "default", "eventual:quorum").await;
+    });
+}
