@@ -108,6 +108,20 @@ impl WriteRequest {
         let all = self.strong.iter().copied().chain(eventual);
         all.min().unwrap_or_else(Instant::now)
     }
+
+    /// Waits for the local disk, which may be stalled, until the last rung's deadline.
+    async fn await_disk<T>(&self, disk: impl Future<Output = T>) -> Result<T, EventualError> {
+        let last = self
+            .rungs
+            .last()
+            .map(|rung| rung.deadline)
+            .or(self.strong.last().copied());
+        let done = tokio::time::timeout_at(last.unwrap_or_else(Instant::now), disk).await;
+        done.map_err(|_| EventualError::TooFewAcks {
+            required: 1,
+            stored: 0,
+        })
+    }
 }
 
 /// The result of a successful write.
@@ -166,7 +180,7 @@ impl EventualNode {
             Box::pin(inner.await_drained(&replica, &placement, request.first_deadline())).await;
         }
         let known = self.fetch_session_state(request, &placement).await?;
-        inner.log.ready().await;
+        request.await_disk(inner.log.ready()).await?;
         self.catch_up_for_ladder(request).await;
         let required_copies = rungs.iter().map(|rung| rung.required).max().unwrap_or(1);
         let required_copies = u8::try_from(required_copies).unwrap_or(u8::MAX);
@@ -189,7 +203,7 @@ impl EventualNode {
         let pending_sync = if memory || is_planted(Bug::AcknowledgeBeforeSync) {
             None
         } else if may_fold || is_planted(Bug::IgnoreStalledDisk) {
-            written.synced.wait().await?;
+            request.await_disk(written.synced.wait()).await??;
             None
         } else {
             let half_budget = request.first_deadline().saturating_duration_since(started) / 2;

@@ -279,3 +279,55 @@ async fn writes_are_served_when_every_disk_is_slow() {
         world.request_with_timeout(0, TIMEOUT, write).await.unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_cut_off_from_the_leader_serves_every_level() {
+    let world = start(29, 3).await;
+    let leader = prepare(&world, "default", false).await;
+    let follower = (leader + 1) % 3;
+    world.network.partition(&[id(leader)], &[id(follower)]);
+    for _ in 0..20 {
+        world.put(leader, "default", KEY, "value").await;
+        sleep(RECOVERY / 20).await;
+    }
+    for node in [leader, follower] {
+        for level in ["linearizable", "eventual:all"] {
+            let write = at_level(put("default", KEY, "value"), level);
+            world
+                .request_with_timeout(node, RECOVERY, write)
+                .await
+                .unwrap();
+        }
+        assert_eq!(world.gateways[node].check_linearizable(), Ok(()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_increment_on_a_stalled_disk_ends_at_its_deadline() {
+    let world = start(31, 3).await;
+    let options = v1::KeyspaceOptions {
+        conflict: "counter".to_owned(),
+        ..v1::KeyspaceOptions::default()
+    };
+    world.create("counters", options).await;
+    let increment = || {
+        let request = Request::Update(v1::UpdateRequest {
+            keyspace: "counters".to_owned(),
+            key: KEY.into(),
+            change: Some(v1::Change {
+                change: Some(v1::change::Change::Increment(1)),
+            }),
+            consistency: level("eventual:one"),
+            ..v1::UpdateRequest::default()
+        });
+        tokio::time::timeout(
+            2 * RECOVERY,
+            world.request_with_timeout(0, RECOVERY, request),
+        )
+    };
+    increment().await.unwrap().unwrap();
+    world.disks[0].set_sync_latency(Duration::from_secs(25));
+    // It folds the first increment, so it must not be replicated before it is synced.
+    increment().await.unwrap().unwrap_err();
+    increment().await.unwrap().unwrap();
+}
