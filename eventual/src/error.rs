@@ -30,7 +30,8 @@ pub enum EventualError {
     /// Fewer nodes are reachable than the level requires. No effect.
     #[error(
         "{required} replicas of range {range} are required, but only {reachable} are reachable; \
-         unreachable: {missing:?}"
+         unreachable: {}",
+        list_nodes(missing)
     )]
     Unreachable {
         range: RangeId,
@@ -64,7 +65,8 @@ pub enum EventualError {
     /// The nodes that responded lack some writes that the session has seen. No effect.
     #[error(
         "no reachable replica of range {range} has all writes that the session has seen: missing \
-         {missing}; queried: {queried:?}"
+         {missing}; queried: {}",
+        list_nodes(queried)
     )]
     SessionBehind {
         range: RangeId,
@@ -157,6 +159,11 @@ impl From<EngineError> for EventualError {
             error => EventualError::Engine(Arc::new(error)),
         }
     }
+}
+
+fn list_nodes(nodes: &[NodeId]) -> String {
+    let ids: Vec<String> = nodes.iter().map(ToString::to_string).collect();
+    ids.join(", ")
 }
 
 impl EventualError {

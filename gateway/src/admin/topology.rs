@@ -323,8 +323,6 @@ impl Gateway {
 fn topology_error(field: &'static str, error: UpdateError) -> GatewayError {
     match error {
         UpdateError::Refused(refused) => GatewayError::field(field, refused.to_string()),
-        UpdateError::TimedOut => GatewayError::ChangeUnknown {
-            name: field.to_owned(),
-        },
+        UpdateError::TimedOut => GatewayError::TopologyUnknown,
     }
 }

@@ -265,6 +265,9 @@ pub enum GatewayError {
         "it is unknown whether keyspace `{name}` was changed: the meta range did not respond in time; check with `quorate keyspace show {name}`"
     )]
     ChangeUnknown { name: String },
+    /// A change of ranges or nodes timed out, and its outcome is unknown.
+    #[error("the outcome is unknown: the meta range did not respond; check `quorate ranges`")]
+    TopologyUnknown,
     /// The request ID is below the deduplication window. The write may have been applied, and is not now.
     #[error(
         "request {handle} is older than the range's exactly-once window: it may have been applied earlier, and was not applied now"
@@ -483,7 +486,8 @@ impl GatewayError {
             Self::TimedOut
             | Self::NotConverged { .. }
             | Self::OutcomeUnknown { .. }
-            | Self::ChangeUnknown { .. } => Code::DeadlineExceeded,
+            | Self::ChangeUnknown { .. }
+            | Self::TopologyUnknown => Code::DeadlineExceeded,
             Self::Overloaded { .. } | Self::QuotaExceeded { .. } | Self::LeaseLimit { .. } => {
                 Code::ResourceExhausted
             }
@@ -522,6 +526,7 @@ impl GatewayError {
             Self::TimedOut
             | Self::OutcomeUnknown { .. }
             | Self::ChangeUnknown { .. }
+            | Self::TopologyUnknown
             | Self::Interrupted { .. } => Reason::TimedOut,
             Self::BelowWindow { .. } | Self::RequestClosed { .. } => Reason::BelowWindow,
             Self::RequestIdReused => Reason::RequestIdReused,
@@ -549,6 +554,7 @@ impl GatewayError {
             Self::OutcomeUnknown { .. }
             | Self::BelowWindow { .. }
             | Self::ChangeUnknown { .. }
+            | Self::TopologyUnknown
             | Self::Interrupted { .. }
             | Self::RangeEnded {
                 handle: Some(_), ..
@@ -714,6 +720,7 @@ impl GatewayError {
             Self::Eventual(error) => eventual_metadata(error, put),
             Self::Access(refusal) => access_metadata(refusal, put),
             Self::NotImplemented { .. }
+            | Self::TopologyUnknown
             | Self::CatalogUnknown
             | Self::Restoring(_)
             | Self::AlreadyInUse(_)
