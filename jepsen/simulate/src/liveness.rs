@@ -176,7 +176,22 @@ impl World {
             let (range, _) = view.route(&encode_key(PROBE_KEY));
             let replicas: Vec<usize> = range.replicas.iter().copied().map(node_index).collect();
             let placement = (range.id, replicas.clone());
-            if *agreed.get_or_insert(placement.clone()) != placement
+            // A replica that missed a split or merge has no state of the new range until the leader sends it.
+            let is_cut_off = state.stalled.contains(&node)
+                || replicas.iter().any(|it| !state.is_connected(node, *it));
+            let lacks_state = || {
+                !process.eventual.is_filled(range.id)
+                    || process
+                        .raft
+                        .group(range.id)
+                        .is_none_or(|it| it.closed().is_none())
+            };
+            let awaits_state = is_cut_off
+                && !range.lineage.ancestors.is_empty()
+                && replicas.contains(&node)
+                && lacks_state();
+            if awaits_state
+                || *agreed.get_or_insert(placement.clone()) != placement
                 || range.lineage.is_changing()
                 || !range.has_no_pending_move()
             {

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_gateway::GatewayError;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::{Effect, Reason, chain};
 use tokio::time::Instant;
@@ -16,6 +17,8 @@ use crate::world::World;
 
 /// The key of liveness checks, which no client uses.
 pub(crate) const PROBE_KEY: i64 = -1;
+/// A node must respond at most this long after the deadline of a request.
+const OVERRUN_MAX: Duration = Duration::from_secs(3);
 /// Rows per page. It is small so that scans span many pages.
 const PAGE_ROWS: u32 = 7;
 
@@ -306,7 +309,23 @@ impl World {
         let mut process = self
             .process(node)
             .ok_or_else(|| failure("the node is not running", false))?;
-        let served = process.serve(request, timeout).await;
+        let served =
+            tokio::time::timeout(timeout + OVERRUN_MAX, process.serve(request, timeout)).await;
+        let served = served.map_err(|_| {
+            self.report_violation(format!(
+                "liveness: overdue response from node {}, {OVERRUN_MAX:?} after the deadline",
+                node + 1
+            ));
+            failure("the node did not respond", true)
+        })?;
+        if let Some(Err(error @ GatewayError::ClockOffset { .. })) = &served
+            && self.truth.lock().are_clocks_in_bounds()
+        {
+            self.report_violation(format!(
+                "liveness: unfounded refusal at node {}: {error}",
+                node + 1
+            ));
+        }
         served
             .ok_or_else(|| failure("the node stopped", true))?
             .map_err(|error| Failure {
