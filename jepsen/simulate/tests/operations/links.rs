@@ -85,6 +85,10 @@ impl Run {
         if is_merged {
             self.await_link(target).await?;
         }
+        // With few keys, later writes would soon hide what the first comparison missed.
+        if self.mix.is_narrow {
+            self.compare(target).await?;
+        }
         Ok(())
     }
 

@@ -37,6 +37,8 @@ struct State {
     listeners: Mutex<BTreeMap<String, (Routes, watch::Receiver<()>)>>,
     /// The number of active partitions between the clusters.
     partitions: watch::Sender<u32>,
+    /// The number of calls between the clusters that have been executed.
+    executed: watch::Sender<u64>,
 }
 
 impl Network {
@@ -46,6 +48,7 @@ impl Network {
             rng: Mutex::new(SeededRng::new(seed)),
             listeners: Mutex::default(),
             partitions: watch::Sender::new(0),
+            executed: watch::Sender::new(0),
         }))
     }
 
@@ -68,6 +71,13 @@ impl Network {
 
     pub fn heal(&self) {
         self.0.partitions.send_modify(|count| *count -= 1);
+    }
+
+    /// Waits for `count` more calls between the clusters. The response to the last is then in flight.
+    pub async fn await_calls(&self, count: u64) {
+        let mut executed = self.0.executed.subscribe();
+        let goal = *executed.borrow() + count;
+        executed.wait_for(|count| *count >= goal).await.unwrap();
     }
 
     async fn call(self, address: String, request: Request<Body>) -> Option<Response<Body>> {
@@ -100,6 +110,9 @@ impl Network {
         });
         let exchange = async {
             let Ok(response) = routes.call(request).await;
+            self.0
+                .executed
+                .send_modify(|count| *count += u64::from(is_wan));
             sleep(latency()).await;
             response
         };

@@ -281,19 +281,28 @@ impl Run {
     }
 
     /// Sometimes breaks the connection between the clusters, while a link may be replicating the last write.
-    pub async fn maybe_interrupt(&mut self, target: Target) {
-        if self.links.contains_key(target.name)
-            && !self.is_partitioned
-            && self.below(100) < self.mix.interruption_percent
+    pub async fn maybe_interrupt(&mut self, target: Target) -> Verdict {
+        if !self.links.contains_key(target.name)
+            || self.is_partitioned
+            || self.below(100) >= self.mix.interruption_percent
         {
-            sleep(Duration::from_millis(self.below(120))).await;
-            self.set_partitioned(true);
-            // Otherwise the partition lasts until a later step ends it.
-            if !self.one_in(4) {
-                sleep(Duration::from_millis(self.below(500))).await;
-                self.set_partitioned(false);
-            }
+            return Ok(());
         }
+        if self.mix.is_narrow {
+            // Lose a response. The crash keeps the caller from retrying.
+            let calls = 1 + self.below(2);
+            let _ = timeout(POLL_INTERVAL, self.network.await_calls(calls)).await;
+            self.set_partitioned(true);
+            return self.crash(target.cluster).await;
+        }
+        sleep(Duration::from_millis(self.below(120))).await;
+        self.set_partitioned(true);
+        // Otherwise the partition lasts until a later step ends it.
+        if !self.one_in(4) {
+            sleep(Duration::from_millis(self.below(500))).await;
+            self.set_partitioned(false);
+        }
+        Ok(())
     }
 
     pub async fn stop_nodes(&mut self, cluster: usize, nodes: std::ops::Range<usize>) {

@@ -48,7 +48,7 @@ impl Run {
             let key = self.pick(&self.mix.keys.clone());
             if self.claim_key(target, key) {
                 self.write_key(target, key).await?;
-                self.maybe_interrupt(target).await;
+                self.maybe_interrupt(target).await?;
             }
         }
         Ok(())
