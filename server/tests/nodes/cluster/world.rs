@@ -56,13 +56,14 @@ impl TestCluster {
         let network = SimulatedNetwork::new(seed);
         let mut nodes = Vec::new();
         let mut gateways = Vec::new();
-        let mut clocks = Vec::new();
+        // In tests on real time, clocks that start one after another would disagree.
+        let clocks: Vec<_> = (0..count)
+            .map(|_| Arc::new(SimulatedClock::new(EPOCH)))
+            .collect();
         let mut eventual_stores = Vec::new();
         let disks: Vec<SimDisk> = (0..count).map(|_| SimDisk::new()).collect();
-        for (id, disk) in (1..).zip(&disks) {
-            let clock = Arc::new(SimulatedClock::new(EPOCH));
+        for (id, (disk, clock)) in (1..).zip(disks.iter().zip(&clocks)) {
             let node = start_node(id, count, seed, &network, clock.clone(), disk.clone()).await;
-            clocks.push(clock);
             let options = GatewayOptions {
                 client: ClientId(id << 32),
                 limits,
