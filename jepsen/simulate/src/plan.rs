@@ -211,7 +211,7 @@ impl Plan {
         let nodes = between(&mut rng, NODES) as usize;
         let clients = between(&mut rng, CLIENTS) as usize;
         let pause_ms: u64 = one_of(&mut rng, &[20, 60, 150, 400]);
-let pause_max = Duration::from_millis(pause_ms.max(PAUSE_PER_CLIENT_MS * clients as u64));
+        let pause_max = Duration::from_millis(pause_ms.max(PAUSE_PER_CLIENT_MS * clients as u64));
         let workloads = if options.workloads.is_empty() {
             workloads(seed)
         } else {
@@ -297,6 +297,12 @@ impl Plan {
     pub(crate) fn changes_topology(&self) -> bool {
         let moves = |fault| matches!(fault, Fault::Move { .. } | Fault::Drain(_) | Fault::Join);
         self.splits_ranges() || self.faults.iter().any(|planned| moves(planned.fault))
+    }
+
+    /// The size of a WAL segment that holds the plan's largest log entry, or 0 if any segment does.
+    pub(crate) fn segment_bytes_min(&self) -> u64 {
+        let has_large_values = self.workloads.contains(&Workload::LargeValues);
+        (4 * self.settings.value_max_bytes).max(1 << 20) * u64::from(has_large_values)
     }
 
     /// The clock error bound of the keyspaces that use lease reads.

@@ -98,8 +98,13 @@ impl Exchange<'_> {
     }
 }
 
-/// The receipt must name a level that was requested, and meet that level's own bound.
-fn check_level(requested: &v1::Consistency, receipt: &v1::Receipt) -> Result<(), String> {
+/// The receipt must name a level that was requested, and meet that level's own bound. The snapshot of a
+/// scan ages during the request's `latency`.
+fn check_level(
+    requested: &v1::Consistency,
+    receipt: &v1::Receipt,
+    latency: Duration,
+) -> Result<(), String> {
     let name = |rung: &v1::Rung| {
         format_level(&v1::Rung {
             budget_ms: 0,
@@ -113,7 +118,7 @@ fn check_level(requested: &v1::Consistency, receipt: &v1::Receipt) -> Result<(),
             name(&level)
         ));
     }
-    let bound_ms = u64::from(level.staleness_max_ms);
+    let bound_ms = u64::from(level.staleness_max_ms) + latency.as_millis() as u64;
     if level.level() == v1::Level::Bounded && receipt.staleness_ms.is_none_or(|ms| ms > bound_ms) {
         return Err(format!(
             "staleness {:?} ms exceeds the bound",
@@ -153,7 +158,7 @@ impl World {
         self.reach_if(receipt.replayed, Situation::RetryDeduplicated);
         self.reach_if(receipt.rung > 0, Situation::LadderFellBack);
         self.reach_if(!receipt.stand_ins.is_empty(), Situation::StandInCounted);
-        check_level(requested, receipt)?;
+        check_level(requested, receipt, exchange.started.elapsed())?;
         self.check_copies(exchange, keyspace, receipt)?;
         if let (Request::Get(get), Ok(Response::Get(got))) = (exchange.request, exchange.result) {
             self.reach_if(!got.siblings.is_empty(), Situation::SiblingsRead);
@@ -306,8 +311,15 @@ mod tests {
             failed: vec!["timed out".to_owned(); rung as usize],
             ..v1::Receipt::default()
         };
-        assert_eq!(check_level(&ladder, &receipt(1)), Ok(()));
-        assert!(check_level(&ladder, &receipt(0)).is_err());
-        assert!(check_level(&Level::Linearizable.to_proto().unwrap(), &receipt(1)).is_err());
+        assert_eq!(check_level(&ladder, &receipt(1), Duration::ZERO), Ok(()));
+        assert!(check_level(&ladder, &receipt(0), Duration::ZERO).is_err());
+        assert!(
+            check_level(
+                &Level::Linearizable.to_proto().unwrap(),
+                &receipt(1),
+                Duration::ZERO
+            )
+            .is_err()
+        );
     }
 }

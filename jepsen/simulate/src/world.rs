@@ -574,7 +574,7 @@ impl World {
             nodes: self.plan.initial_members(),
             has_regions: settings.has_regions,
             seed: self.plan.execution_seed,
-            segment_bytes: settings.segment_bytes,
+            segment_bytes: settings.segment_bytes.max(self.plan.segment_bytes_min()),
             memory_bytes: settings.memory_bytes,
             flush_interval: settings.flush_interval,
             purge_entries: settings.purge_entries,
