@@ -20,9 +20,9 @@ use super::source::{self, ImportOptions, Item, SkipKind, SourceEvent};
 
 /// Maximum number of keys compared or written concurrently outside of batches.
 const IMPORT_IN_FLIGHT_MAX: usize = 256;
-/// Maximum number of keys in a batch, and of concurrent batches.
-const BATCH_MAX_KEYS: usize = 512;
-const BATCHES_IN_FLIGHT_MAX: usize = 4;
+/// Maximum number of keys in a batch, and of concurrent batches. More would time out on a busy cluster.
+const BATCH_MAX_KEYS: usize = 256;
+const BATCHES_IN_FLIGHT_MAX: usize = 2;
 
 /// The outcome for each key of a batch, or `None` if the key must be imported individually.
 pub(super) type BatchOutcomes = Vec<Option<KeyOutcome>>;

@@ -34,6 +34,10 @@ async fn start() -> (Cluster, Child, SocketAddr) {
         (0..2500).map(user),
     )
     .await;
+    listen(cluster).await
+}
+
+async fn listen(cluster: Cluster) -> (Cluster, Child, SocketAddr) {
     let (address, file) = (free_address(), cluster.dir().join("password"));
     std::fs::write(&file, format!("{PASSWORD}\n")).unwrap();
     let mut command = cluster.command();
@@ -140,7 +144,7 @@ async fn node_postgres_binds_parameters() {
 #[ignore = "slow; needs postgresql"]
 async fn generated_queries_match_postgresql() {
     let mut command = Command::new(crate::tools::python("psycopg"));
-    let (cluster, _listener, address) = start().await;
+    let (cluster, _listener, address) = listen(Cluster::start(1).await).await;
     let quorate = cluster.command();
     let environment = quorate
         .as_std()
