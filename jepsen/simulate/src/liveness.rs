@@ -105,6 +105,7 @@ impl World {
             .chain([DEFAULT_KEYSPACE]);
         let probes: Vec<Probe> = keyspaces.flat_map(|it| self.probes(&state, it)).collect();
         let mut problems = self.readiness_problems(&state);
+        problems.extend(self.lagging_node(&state).await);
         let results = join_all(probes.iter().map(|probe| self.run_probe(*probe))).await;
         problems.extend(results.into_iter().filter_map(Result::err));
         if self.truth.lock().stable_for() <= started.elapsed() || self.catalog_epochs() != epochs {
@@ -327,9 +328,34 @@ impl World {
         problems
     }
 
+    /// Without faults, a restarted node must catch up even on ranges that get no request. Rolling restarts wait
+    /// for that.
+    async fn lagging_node(&self, state: &ClusterState) -> Option<String> {
+        if !self.is_fault_free(state) || self.plan.changes_topology() {
+            return None;
+        }
+        for (node, process) in self.running(state) {
+            if let Some(range) = process
+                .raft
+                .find_lagging_range(Instant::now() + PROBE_TIMEOUT)
+                .await
+            {
+                return Some(format!(
+                    "unready node {}: range {range} has not caught up",
+                    node + 1
+                ));
+            }
+        }
+        None
+    }
+
+    fn is_fault_free(&self, state: &ClusterState) -> bool {
+        *state == ClusterState::healthy(self.len()) && !self.truth.lock().is_degraded()
+    }
+
     fn record_probed(&self, state: &ClusterState, probes: &[Probe]) {
         let is_degraded = self.truth.lock().is_degraded();
-        if probes.is_empty() || *state == ClusterState::healthy(self.len()) && !is_degraded {
+        if probes.is_empty() || self.is_fault_free(state) {
             return;
         }
         for probe in probes {
