@@ -91,6 +91,10 @@ async fn exec_uses_local_copy_when_servers_are_unreachable() {
     let file = file
         .max_by_key(|path| path.metadata().unwrap().len())
         .unwrap();
+    // A file with the name that release 2 gave it is still used.
+    let old_name = format!("default-{:016x}.copy", quorate_types::stable_hash(b"app/"));
+    std::fs::rename(&file, file.with_file_name(old_name)).unwrap();
+    assert_eq!(cluster.expect(0, &command).await.text(), "h1");
     let mut bytes = std::fs::read(&file).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     std::fs::write(&file, bytes).unwrap();

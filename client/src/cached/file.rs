@@ -43,6 +43,11 @@ pub(super) async fn open(
         .create(&dir)
         .await
         .map_err(|error| file_error("create", &dir, error))?;
+    if !tokio::fs::try_exists(&path).await.unwrap_or(true) {
+        // Release 2 did not name the cluster. The first client that finds such a file, if any, takes it over.
+        let unnamed = dir.join(format!("{keyspace}-{:016x}.copy", stable_hash(&prefix)));
+        let _ = tokio::fs::rename(unnamed, &path).await;
+    }
     let copy = match tokio::fs::read(&path).await {
         Ok(bytes) => Snapshot::decode(&bytes.into()).ok(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
