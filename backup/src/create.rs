@@ -27,7 +27,7 @@ const ATTEMPTS_MAX: u32 = 8;
 const LAG_WARN_THRESHOLD: Duration = Duration::from_secs(10);
 /// A continuous backup pauses between two digest scans for this many intervals, or for `SCAN_PAUSE_FACTOR`
 /// times the duration of the last scan if that is longer.
-const SCAN_PAUSE_INTERVALS: u32 = 10;
+const PASSES_BETWEEN_SCANS: u32 = 10;
 const SCAN_PAUSE_FACTOR: u32 = 100;
 
 /// Backs up one cluster to one location.
@@ -124,7 +124,7 @@ impl BackupWriter<'_> {
         let mut saved_at = started
             .checked_sub(Duration::from_micros(duration_us))
             .unwrap_or(started);
-        let pause_min = every.saturating_mul(SCAN_PAUSE_INTERVALS);
+        let pause_min = every.saturating_mul(PASSES_BETWEEN_SCANS);
         let (mut scanned_at, mut scan_time) = (started, Duration::ZERO);
         loop {
             if let Some(backup) = &active.backup
