@@ -94,3 +94,25 @@ fn inconsistent_indexes_are_detected() {
     assert_detected(0, Family::All, Workload::EventualIndex, Bug::TrustEntries);
     assert_detected(0, Family::All, Workload::Unique, Bug::IgnoreClaims);
 }
+
+/// The simulator passed while release 2 had these bugs. Each seed is from the default sweep.
+#[test]
+#[ignore = "slow"]
+fn default_seeds_detect_bugs_of_release_2() {
+    for (seed, bug) in [
+        (72, Bug::DelayAsClockOffset),
+        (100, Bug::LeaseDespiteWrongClock),
+        (28, Bug::CounterExpiresInParts),
+        (92, Bug::DefaultTtlForLeasedKeys),
+        (19, Bug::DeleteAlwaysCounts),
+        (37, Bug::EstimateIgnoresLosses),
+        (104, Bug::NoCheckQuorum),
+        (86, Bug::IgnoreStalledDisk),
+    ] {
+        let options = Options {
+            planted: bug.into(),
+            ..Options::default()
+        };
+        find_failing_seed(seed, &options);
+    }
+}
