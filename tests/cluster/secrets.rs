@@ -368,7 +368,10 @@ async fn links_carry_ciphertext_to_a_cluster_without_the_key() {
             .await
             .unwrap_err();
     }
-    target.expect_line(0, "link promote strong").await;
+    wait_until("a consistent copy to promote", READY_TIMEOUT, async || {
+        target.run(&["link", "promote", "strong"]).await.code == 0
+    })
+    .await;
     expect_error(
         &target,
         &format!("put s/new {SECRET} --keyspace strong"),
