@@ -310,8 +310,10 @@ mod tests {
             reachable: reachable.contains(&node),
             ..ReplicaMeasurements::default()
         };
+        let mut health = Health::default();
+        health.is_primary = true;
         RangeState {
-            health: Health::default(),
+            health,
             holders: (1..=3).map(holder).collect(),
             leader: Some(NodeId(1)),
             age: None,

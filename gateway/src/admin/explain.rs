@@ -121,7 +121,7 @@ pub(super) struct Health {
     /// these differ from the holders that this node is connected to.
     pub(super) peer_connections: Vec<(NodeId, Vec<NodeId>)>,
     /// Whether this node is a primary.
-    is_primary: bool,
+    pub(super) is_primary: bool,
     /// The local replica has no leader or applies nothing.
     is_stalled: bool,
 }
