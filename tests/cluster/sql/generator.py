@@ -18,7 +18,7 @@ VALUES = {
     "text": ["", "7", "07", "10", "Ada", "ada", "Émile", "émile", "it's", "a_b", 'x,"y"', "k/03", "k/21", "true"],
     "bool": [True, False],
     "big": [5, 2**53, 2**53 + 1, 2**63, 2**64 - 2, 2**64 - 1, -(2**64), 10**25],
-    "time": [datetime.datetime.fromisoformat(text.replace("Z", "+00:00")) for text in TIMES[:3]],
+    "time": [datetime.datetime.fromisoformat(text) for text in TIMES[:3]],
     "date": [datetime.date(2026, 3, 1), datetime.date(2026, 3, 2)],
     "uuid": [uuid.UUID(int=0xAB << shift) for shift in (0, 64, 120)],
     "pattern": ["a%", "É%", "%a", "_7", "k/0%", "%", "a_b"],
