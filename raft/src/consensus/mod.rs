@@ -17,3 +17,4 @@ pub(crate) mod snapshot_transfer;
 mod staged;
 pub(crate) mod state_machine;
 pub(crate) mod types;
+mod watch;
