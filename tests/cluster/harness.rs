@@ -361,10 +361,11 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for node in &mut self.nodes {
-            node.kill();
             if std::thread::panicking() {
-                eprintln!("--- log of node {}\n{}", node.id, node.log_tail());
+                let state = node.process_state();
+                eprintln!("--- log of node {} ({state})\n{}", node.id, node.log_tail());
             }
+            node.kill();
         }
     }
 }
@@ -390,6 +391,24 @@ impl Node {
 
     pub fn is_running(&self) -> bool {
         self.child.is_some()
+    }
+
+    /// The exit status or, on Linux, what each thread waits for. Tells a crash from a deadlock.
+    fn process_state(&mut self) -> String {
+        let Some(child) = &mut self.child else {
+            return "stopped by the test".to_owned();
+        };
+        if let Ok(Some(status)) = child.try_wait() {
+            return status.to_string();
+        }
+        let threads = std::fs::read_dir(format!("/proc/{}/task", child.id()))
+            .into_iter()
+            .flatten()
+            .flatten();
+        let waits: Vec<_> = threads
+            .flat_map(|it| std::fs::read_to_string(it.path().join("wchan")))
+            .collect();
+        format!("running, threads in {waits:?}")
     }
 
     fn is_removed(&self) -> bool {
