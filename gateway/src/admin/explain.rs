@@ -117,7 +117,7 @@ pub(super) struct RangeState {
 pub(super) struct Health {
     /// Holders whose disks are too slow to acknowledge writes.
     slow_disks: Vec<NodeId>,
-    /// The other reachable primaries, each with the holders that it is connected to. In a partial partition
+    /// The other routable primaries, each with the holders that it is connected to. In a partial partition
     /// these differ from the holders that this node is connected to.
     pub(super) peer_connections: Vec<(NodeId, Vec<NodeId>)>,
     /// Whether this node is a primary.
@@ -152,6 +152,13 @@ impl RangeState {
         let holders = self.holders.iter();
         let eligible = holders.filter(|one| one.reachable && (one.is_primary || stand_ins));
         eligible.map(|one| one.node).collect()
+    }
+
+    /// The primaries that requests reach, directly or through relays.
+    fn routable(&self) -> Vec<NodeId> {
+        let mut nodes = self.reachable(false);
+        nodes.extend(self.health.peer_connections.iter().map(|(peer, _)| *peer));
+        self.eligible(&nodes, false)
     }
 
     fn primaries(&self) -> usize {
@@ -208,21 +215,17 @@ impl RangeState {
             .collect();
         // The leader may be a primary that is reached through a relay. The local replica then lags, and
         // its state says nothing about requests.
-        let is_relayed = |node: &NodeId| !reachable.contains(node);
-        let has_relay = views.iter().flatten().any(is_relayed);
+        let has_relay = self.routable() != reachable;
         if self.health.is_primary {
             views.push(reachable.clone());
         }
         let replicas = views.into_iter().max_by_key(|it| self.durable_count(it));
-        let mut replicas = replicas.unwrap_or_default();
-        if has_relay && self.durable_count(&reachable) > self.durable_count(&replicas) {
-            replicas.clone_from(&reachable);
-        }
+        let replicas = replicas.unwrap_or_default();
         let mut availability = self.durable_availability(replicas, majority, "replicas");
         if availability.problem.is_some() || has_relay {
             return availability;
         }
-        if let Some(leader) = self.leader.filter(is_relayed) {
+        if let Some(leader) = self.leader.filter(|it| !reachable.contains(it)) {
             availability.problem = Some(format!(
                 "the leader, node {leader}, is unreachable: a new leader is being elected"
             ));
@@ -254,7 +257,7 @@ impl RangeState {
     fn eventual_read_availability(&self, required: usize) -> Availability {
         let mut availability =
             Availability::from_reachable(self.coordinated(true), required, "holders");
-        if availability.problem.is_none() && self.reachable(false).is_empty() {
+        if availability.problem.is_none() && self.routable().is_empty() {
             let problem =
                 "no primary is reachable, and stand-ins hold only the writes sent to them";
             availability.problem = Some(problem.to_owned());
@@ -268,7 +271,7 @@ impl RangeState {
             v1::Level::Linearizable | v1::Level::Unspecified => self.commit_availability(),
             v1::Level::Bounded => self.bounded_availability(),
             v1::Level::Session | v1::Level::Stale => {
-                Availability::from_reachable(self.reachable(false), 1, "replicas")
+                Availability::from_reachable(self.routable(), 1, "replicas")
             }
             v1::Level::Eventual if query.strict => {
                 self.durable_availability(self.coordinated(false), required, "primaries")
@@ -405,7 +408,7 @@ impl Gateway {
         // Requests bypass a local replica whose disk is slow, so its state says nothing about them.
         let is_bypassed = slow_disks.contains(&local_id);
         let leader = leader.filter(|leader| !is_bypassed || self.node().peer_reachable(*leader));
-        let is_peer = |node: &&NodeId| **node != local_id && self.node().peer_reachable(**node);
+        let is_peer = |node: &&NodeId| **node != local_id && self.node().is_routable(**node);
         let peer_connections = replicas
             .iter()
             .filter(is_peer)

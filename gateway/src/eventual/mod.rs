@@ -551,20 +551,8 @@ impl Gateway {
         context: &Context,
         request: impl Fn() -> Request,
     ) -> Result<v1::GetResponse, GatewayError> {
-        // A read has no effect, so lost attempts do not matter.
-        let lost = AtomicBool::new(false);
         if let Some(response) = self
-            .forward_to_coordinator(
-                key_ref.range,
-                context,
-                Quorum {
-                    copies: read.copies,
-                    strict: false,
-                },
-                ResendPolicy::WhenSlow,
-                &lost,
-                request,
-            )
+            .forward_read(key_ref.range, context, read.copies, request)
             .await?
         {
             return Ok(response);

@@ -235,9 +235,7 @@ impl Gateway {
         limit: PageLimit,
     ) -> Result<v1::QueryResponse, GatewayError> {
         let builder = || ResponseBuilder::new(scan, lookup, range, from, limit);
-        if let Some(copies) = scan.copies() {
-            return Box::pin(self.eventual_rows(builder(), copies)).await;
-        }
+
         let serve_local = |group: Arc<Group>| async move {
             let snapshot = self.await_page_snapshot(scan, &group, at).await?;
             let rows = self.committed_rows(builder(), &group, snapshot).await;
@@ -265,6 +263,15 @@ impl Gateway {
                 index_id: lookup.index.engine_index.id,
             })
         };
+        if let Some(copies) = scan.copies() {
+            if let Some(page) = self
+                .forward_page(range, &scan.context, copies, request)
+                .await?
+            {
+                return Ok(page);
+            }
+            return Box::pin(self.eventual_rows(builder(), copies)).await;
+        }
         self.route(&scan.route_params(range, at), serve_local, request)
             .await
     }

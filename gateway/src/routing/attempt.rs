@@ -214,7 +214,7 @@ impl Search<'_> {
         let local_node = self.gateway.node();
         self.policy.prefer == Prefer::AnyReplica
             && !local_node.distances().round_trip_to(node).is_zero()
-            && !local_node.peer_reachable(node)
+            && !local_node.is_routable(node)
     }
 
     /// Whether a read skips `node` because its disk is slow and other replicas can serve the read. Such
@@ -227,7 +227,9 @@ impl Search<'_> {
         let replicas = &self.range.replicas;
         let healthy = replicas
             .iter()
-            .filter(|replica| local_node.is_healthy(**replica))
+            .filter(|replica| {
+                local_node.is_routable(**replica) && !local_node.is_disk_slow(**replica)
+            })
             .count();
         match self.policy.prefer {
             Prefer::Leader | Prefer::Local => healthy * 2 > replicas.len(),

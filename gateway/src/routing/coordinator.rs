@@ -12,7 +12,7 @@ use quorate_cluster::transport::CallError;
 use quorate_eventual::EventualError;
 use quorate_proto::internal::ForwardResponse;
 use quorate_proto::v1::{pipeline_request::Request, pipeline_response::Response};
-use quorate_types::Effect;
+use quorate_types::{Copies, Effect};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -37,6 +37,46 @@ pub(crate) enum ResendPolicy {
 }
 
 impl Gateway {
+    /// Forwards a read that merges `copies` views to a coordinator; `None`: serve it locally.
+    pub(crate) async fn forward_read<T: OperationResponse>(
+        &self,
+        range: &RangeView,
+        context: &Context,
+        copies: Copies,
+        request: impl Fn() -> Request,
+    ) -> Result<Option<T>, GatewayError> {
+        let quorum = Quorum {
+            copies,
+            strict: false,
+        };
+        // A read has no effect, so lost attempts do not matter.
+        let lost = AtomicBool::new(false);
+        self.forward_to_coordinator(
+            range,
+            context,
+            quorum,
+            ResendPolicy::WhenSlow,
+            &lost,
+            request,
+        )
+        .await
+    }
+
+    /// Like `forward_read`, for a page of a scan or query. Pages are large, so they are forwarded only in a
+    /// partial partition.
+    pub(crate) async fn forward_page<T: OperationResponse>(
+        &self,
+        range: &RangeView,
+        context: &Context,
+        copies: Copies,
+        request: impl Fn() -> Request,
+    ) -> Result<Option<T>, GatewayError> {
+        if !range.replicas.iter().any(|it| self.node().is_relayed(*it)) {
+            return Ok(None);
+        }
+        Box::pin(self.forward_read(range, context, copies, request)).await
+    }
+
     /// Forwards the request to a coordinator; `None`: serve it locally. Sets `lost` if a node may have
     /// received the request but did not respond, so that a later attempt's result does not tell the whole
     /// outcome.

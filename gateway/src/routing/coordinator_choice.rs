@@ -63,7 +63,7 @@ impl Gateway {
             // A holder gains nothing by forwarding to another slow disk.
             let wins_tie = !is_replica || !is_suitable && !node.is_disk_slow(*other);
             *other != local_id
-                && node.peer_reachable(*other)
+                && node.is_routable(*other)
                 && shortfall(*other) < local_shortfall + usize::from(wins_tie)
         });
         if !others.is_empty() {
@@ -73,6 +73,7 @@ impl Gateway {
         others.sort_by_cached_key(|other| {
             (
                 shortfall(*other),
+                node.is_relayed(*other),
                 !node.peer_steady(*other),
                 node.distances().round_trip_to(*other),
             )

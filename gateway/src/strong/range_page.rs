@@ -239,7 +239,14 @@ impl Gateway {
         at: Option<Revision>,
         limit: PageLimit,
     ) -> Result<v1::ScanResponse, GatewayError> {
+        let request = || Request::Scan(scan.to_wire(bounds, at, limit));
         if let Some(copies) = scan.copies() {
+            if let Some(page) = self
+                .forward_page(range, &scan.context, copies, request)
+                .await?
+            {
+                return Ok(page);
+            }
             return self.eventual_page(scan, range, bounds, copies, limit).await;
         }
         let serve_local = |group: Arc<Group>| async move {
@@ -247,10 +254,8 @@ impl Gateway {
             let page = self.read_local_page(scan, range, bounds, &group, snapshot, limit);
             page.await.map_err(AttemptError::Rejected)
         };
-        self.route(&scan.route_params(range, at), serve_local, || {
-            Request::Scan(scan.to_wire(bounds, at, limit))
-        })
-        .await
+        self.route(&scan.route_params(range, at), serve_local, request)
+            .await
     }
 
     /// Waits until a replica can serve a page: at `at`, or else, if the keyspace keeps history, at a revision

@@ -6,6 +6,9 @@
 
 use std::collections::BTreeSet;
 
+/// A node must be able to forward a request over this many links.
+const HOPS_MAX: usize = 4;
+
 /// The true state of a cluster. Nodes are identified by index, starting at 0.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterState {
@@ -73,19 +76,18 @@ impl ClusterState {
 
     /// What `node` must do with a request for a range that is stored on `replicas`.
     ///
-    /// A linearizable request must be served by a node that is connected to a majority of the replicas, or to
-    /// every replica that could lead. A weaker level must be served wherever a stronger one must.
+    /// A linearizable request must be served by a node that can forward it to every replica that could lead.
+    /// A weaker level must be served wherever a stronger one must.
     pub fn obligation(&self, node: usize, replicas: &[usize], service: Service) -> Obligation {
         let majority = replicas.len() / 2 + 1;
         let durable = self.with_working_disks(replicas);
         let mut leaders = durable.clone();
         leaders.retain(|leader| self.connected(*leader, &durable) >= majority);
-        let reaches_leader = !leaders.is_empty()
-            && (self.connected(node, &durable) >= majority
-                || self.connected(node, &leaders) == leaders.len());
-        // A request can be coordinated by the node itself, or by a replica that is connected to it.
+        let routable = self.routable(node);
+        let reaches_leader = !leaders.is_empty() && leaders.iter().all(|it| routable.contains(it));
+        // A request can be coordinated by the node itself, or by a replica that it forwards to.
         let reaches = |copies, holders: &[usize]| {
-            let mut coordinators = holders.iter().filter(|it| self.is_connected(node, **it));
+            let mut coordinators = holders.iter().filter(|it| routable.contains(it));
             self.connected(node, holders) >= copies
                 || coordinators.any(|it| self.connected(*it, holders) >= copies)
         };
@@ -99,7 +101,7 @@ impl ClusterState {
             }
             Service::BoundedRead => (reaches_leader, self.reachable(node, replicas) > 0),
             Service::StaleRead => (
-                self.connected(node, replicas) > 0,
+                replicas.iter().any(|it| routable.contains(it)),
                 self.reachable(node, replicas) > 0,
             ),
             Service::EventualRead { copies } => (
@@ -131,6 +133,15 @@ impl ClusterState {
     fn connected(&self, node: usize, targets: &[usize]) -> usize {
         let targets = targets.iter();
         targets.filter(|it| self.is_connected(node, **it)).count()
+    }
+
+    /// The nodes that a path of at most [`HOPS_MAX`] two-way links connects to `node`.
+    fn routable(&self, node: usize) -> Vec<usize> {
+        (0..HOPS_MAX).fold(vec![node], |reached, _| {
+            (0..self.nodes)
+                .filter(|next| self.connected(*next, &reached) > 0)
+                .collect()
+        })
     }
 
     /// How many of `targets` can receive a message from `node`, over any number of hops.
@@ -172,6 +183,17 @@ mod tests {
     fn one_broken_link_excuses_no_node() {
         let state = blocked(3, &[(0, 1), (1, 0)]);
         assert_eq!(obligations(&state, Service::LinearizableWrite), [Serve; 3]);
+    }
+
+    #[test]
+    fn a_request_must_cross_four_links_of_a_chain() {
+        let shortcuts = (0..7).flat_map(|from| (from + 2..7).map(move |to| (from, to)));
+        let state = blocked(7, &shortcuts.collect::<Vec<_>>());
+        let writes = obligations(&state, Service::LinearizableWrite);
+        assert_eq!(
+            writes,
+            [Serve, Serve, Serve, Serve, Serve, Optional, Optional]
+        );
     }
 
     #[test]

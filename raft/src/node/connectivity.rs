@@ -23,7 +23,7 @@ pub(crate) struct PeerReports(RwLock<BTreeMap<NodeId, PeerReport>>);
 struct PeerReport {
     unheard: Vec<u64>,
     unheard_by: Vec<u64>,
-    can_relay: bool,
+    routes: Vec<wire::Route>,
     is_disk_slow: bool,
 }
 
@@ -38,7 +38,7 @@ impl PeerReports {
         let report = PeerReport {
             unheard: heartbeat.unheard.clone(),
             unheard_by: heartbeat.unheard_by.clone(),
-            can_relay: heartbeat.can_relay,
+            routes: heartbeat.routes.clone(),
             is_disk_slow: heartbeat.is_disk_slow,
         };
         self.0.write().insert(peer, report);
@@ -67,9 +67,22 @@ impl PeerReports {
         deaf.map(|(peer, _)| peer.0).collect()
     }
 
-    /// Whether `peer` relays requests.
-    pub(crate) fn can_relay(&self, peer: NodeId) -> bool {
-        self.0.read().get(&peer).is_some_and(|it| it.can_relay)
+    /// The nodes that `peer` reports it is not connected to.
+    pub(crate) fn disconnected(&self, peer: NodeId) -> Vec<u64> {
+        let reports = self.0.read();
+        let report = reports.get(&peer).into_iter();
+        report
+            .flat_map(|it| it.unheard.iter().chain(&it.unheard_by))
+            .copied()
+            .collect()
+    }
+
+    /// The routes that `peer` offers to this node.
+    pub(crate) fn offered_routes(&self, peer: NodeId) -> Vec<wire::Route> {
+        self.0
+            .read()
+            .get(&peer)
+            .map_or_else(Vec::new, |it| it.routes.clone())
     }
 
     /// Whether `peer` reports a slow or stalled disk.
@@ -87,7 +100,7 @@ impl Inner {
     }
 
     /// Whether `peer` and `other` are connected to each other, according to the heartbeats that arrive here.
-    pub(crate) fn are_connected(&self, peer: NodeId, other: NodeId) -> bool {
+    fn are_connected(&self, peer: NodeId, other: NodeId) -> bool {
         let reports = &self.inbound.reports;
         let is_deaf_to_peer =
             self.inbound.is_alive(other) && reports.hears(other, peer) == Some(false);
@@ -124,13 +137,16 @@ impl Inner {
 }
 
 impl RaftNode {
-    /// Which of `nodes` are connected to `node`, which is this node or a connected peer. A peer that is too
+    /// Which of `nodes` are connected to `node`, which is this node or a routable peer. A peer that is too
     /// old to report its connections is assumed to have those of this node.
     pub fn connected_to(&self, node: NodeId, nodes: &[NodeId]) -> Vec<NodeId> {
         let inner = &self.inner;
         let has_report = inner.inbound.reports.hears(node, inner.node).is_some();
+        let route = inner.inbound.routes.get(node);
         let is_connected = |other: &NodeId| {
-            if has_report {
+            if let Some(route) = &route {
+                !route.disconnected.contains(&other.0)
+            } else if has_report {
                 inner.are_connected(node, *other)
             } else {
                 inner.is_connected_to(*other)

@@ -117,6 +117,8 @@ impl Inner {
     pub(crate) fn is_disk_slow(&self, node: NodeId) -> bool {
         if node == self.node {
             self.disk_health.is_slow.load(Ordering::Relaxed)
+        } else if let Some(route) = self.inbound.routes.get(node) {
+            route.is_disk_slow
         } else {
             // The report of a peer that has fallen silent may be outdated.
             self.inbound.reports.is_disk_slow(node) && self.inbound.is_alive(node)

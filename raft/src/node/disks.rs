@@ -366,7 +366,7 @@ impl Inner {
             leads: self.leader_count.load(Ordering::Relaxed),
             unheard: self.unheard_peers(),
             unheard_by: self.inbound.reports.peers_not_hearing(self.node),
-            can_relay: true,
+            routes: self.routes_for(peer),
             is_disk_slow: self.is_disk_slow(self.node),
             ..self.heartbeat_timing(peer)
         }

@@ -32,6 +32,7 @@ use crate::group::{Group, ReadError};
 use crate::node::Inner;
 use crate::node::connectivity::PeerReports;
 use crate::node::disks::DiskFault;
+use crate::node::routes::Routes;
 use crate::node::snapshot_receiver::IncomingTransfer;
 
 /// Timeout for serving a follower's request on the leader.
@@ -139,6 +140,7 @@ pub(crate) struct Inbound {
     origin: Instant,
     liveness: Mutex<FailureDetector>,
     pub(crate) reports: PeerReports,
+    pub(crate) routes: Routes,
     append_queues: Mutex<BTreeMap<NodeId, mpsc::UnboundedSender<QueuedAppend>>>,
     /// Separate queues for eventual store requests, which may read the disk and must not block Raft.
     eventual_queues: Mutex<BTreeMap<NodeId, mpsc::UnboundedSender<QueuedEventualRequest>>>,
@@ -156,6 +158,7 @@ impl Inbound {
             origin: Instant::now(),
             liveness: Mutex::new(FailureDetector::new(phi_max)),
             reports: PeerReports::default(),
+            routes: Routes::default(),
             append_queues: Mutex::default(),
             eventual_queues: Mutex::default(),
             peers: Mutex::default(),

@@ -92,6 +92,7 @@ impl Inner {
         loop {
             let peers = self.peers();
             skewed_heartbeats = self.check_clock(&peers, skewed_heartbeats);
+            self.update_routes(&peers);
             for peer in peers {
                 let heartbeat = self.heartbeat_for(peer);
                 // Send errors are ignored: the failure detector notices unreachable peers.

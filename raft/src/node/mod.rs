@@ -18,6 +18,7 @@ mod rebalance;
 pub(crate) mod reconcile;
 mod relay;
 pub(crate) mod replace_node;
+mod routes;
 pub(crate) mod shutdown;
 mod snapshot_receiver;
 pub(crate) mod status;

@@ -1,7 +1,7 @@
-//! Sends client requests around a partial partition, through a replica that is connected to both ends.
+//! Sends client requests around a partial partition, along the paths that `routes` finds.
 //!
-//! The relay makes the call as its own and returns the response. A request takes at most one such hop, and is
-//! never duplicated. Raft messages, heartbeats and replication are not relayed.
+//! Each relay makes the call as its own and returns the response, so a request is never duplicated. Raft
+//! messages, heartbeats and replication are not relayed.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ use crate::node::{Inner, RaftNode};
 const PEER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl RaftNode {
-    /// Sends a peer a client's request about a range: directly if the peer is connected, otherwise through a
-    /// relay. Stops waiting when a link on the way fails.
+    /// Sends a peer a client's request about a range: directly if the peer is connected, otherwise through
+    /// relays. Stops waiting when a link on the way fails.
     ///
     /// # Errors
     ///
@@ -41,16 +41,6 @@ impl RaftNode {
 }
 
 impl Inner {
-    /// A replica of `range` that can relay requests to `to`.
-    fn relay_to(&self, to: NodeId, range: RangeId) -> Option<NodeId> {
-        let catalog = self.catalog.borrow().clone();
-        catalog.replicas(range).iter().copied().find(|relay| {
-            self.inbound.reports.can_relay(*relay)
-                && self.is_connected_to(*relay)
-                && self.are_connected(*relay, to)
-        })
-    }
-
     async fn call_direct(
         &self,
         to: NodeId,
@@ -79,16 +69,14 @@ impl Inner {
         body: Body,
         timeout: Duration,
     ) -> Result<Body, CallError> {
-        let relay = self.relay_to(to, range).ok_or(SendError::NotConnected)?;
-        let request = wire::Envelope {
-            body: Some(body),
-            ..wire::Envelope::default()
-        };
-        let body = Body::Relay(wire::Relay {
-            to: to.0,
-            timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX),
-            request: request.encode_to_vec().into(),
+        let route = self.inbound.routes.get(to).ok_or(SendError::NotConnected)?;
+        let relays = route.relays.into_iter().map(NodeId);
+        let (relay, body) = relays.rfold((to, body), |(next, body), relay| {
+            (relay, relay_request(next, body, timeout))
         });
+        if !self.is_connected_to(relay) {
+            return Err(SendError::NotConnected.into());
+        }
         match self.call_direct(relay, class, range, body, timeout).await? {
             Body::RelayFailed(failed) if failed.was_sent => Err(CallError::ConnectionLost),
             Body::RelayFailed(_) => Err(SendError::NotConnected.into()),
@@ -109,6 +97,7 @@ impl Inner {
                 | Body::Transaction(_)
                 | Body::Events(_)
                 | Body::Backup(_)
+                | Body::Relay(_)
                 | Body::Eventual(_)),
             ) if self.is_connected_to(to) => body,
             Some(_) | None => return failed(false),
@@ -133,4 +122,17 @@ impl Inner {
             }),
         }
     }
+}
+
+/// A request that asks its receiver to call `to` with `body`.
+fn relay_request(to: NodeId, body: Body, timeout: Duration) -> Body {
+    let request = wire::Envelope {
+        body: Some(body),
+        ..wire::Envelope::default()
+    };
+    Body::Relay(wire::Relay {
+        to: to.0,
+        timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX),
+        request: request.encode_to_vec().into(),
+    })
 }

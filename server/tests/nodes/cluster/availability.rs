@@ -154,6 +154,37 @@ async fn five_replicas_connected_only_through_one_follower_elect_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn every_node_in_a_chain_of_five_serves_writes_and_quorum_scans() {
+    let world = start(11, 5).await;
+    let options = v1::KeyspaceOptions {
+        replication: 5,
+        ..v1::KeyspaceOptions::default()
+    };
+    world.create("five", options).await;
+    // The leader is second in the chain, so it keeps its majority and is three links from the last node.
+    let leader = prepare(&world, "five", false).await;
+    let chain: Vec<NodeId> = (4..9).map(|place| id((leader + place) % 5)).collect();
+    for place in 0..3 {
+        world
+            .network
+            .partition(&[chain[place]], &chain[place + 2..]);
+    }
+    sleep(RECOVERY).await;
+    for node in 0..5 {
+        assert!(serves(&world, "five", &[node]).await, "node {node}");
+        let scan = Request::Scan(v1::ScanRequest {
+            keyspace: "five".to_owned(),
+            consistency: level("eventual:quorum"),
+            ..v1::ScanRequest::default()
+        });
+        world
+            .request_with_timeout(node, RECOVERY, scan)
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lost_leadership_transfer_does_not_stop_the_range() {
     let world = start(13, 3).await;
     for is_idle in [true, false, true] {
