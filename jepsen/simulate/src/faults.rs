@@ -121,6 +121,8 @@ pub enum Fault {
     BlockLinks(u64),
     /// All other nodes are connected only to this one.
     Star(Node),
+    /// Each node is connected only to its neighbours in a line that starts at this node.
+    Chain(Node),
     /// The messages that a node receives are delayed by this many milliseconds.
     DelayInbound(Node, u64),
     /// A disk completes no sync.
@@ -157,6 +159,18 @@ pub enum Interruption {
 }
 
 impl Fault {
+    /// Whether it is an operator's request rather than a failure.
+    pub(crate) const fn is_operation(self) -> bool {
+        matches!(
+            self,
+            Fault::TransferLeadership(_)
+                | Fault::Move { .. }
+                | Fault::SplitRange { .. }
+                | Fault::MergeRange { .. }
+                | Fault::Drain(_)
+        )
+    }
+
     /// Whether the fault permanently corrupts one copy of stored data.
     pub(crate) const fn corrupts_data(self) -> bool {
         matches!(self, Fault::FlipBits(..) | Fault::MisdirectWrite(..))
@@ -424,6 +438,11 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
             let links = world.links_where(|from, to| from != at(hub) && to != at(hub));
             world.block_for(links, planned.duration).await;
         }
+        Fault::Chain(first) => {
+            let place = |node: usize| (node + world.len() - at(first)) % world.len();
+            let links = world.links_where(|from, to| place(from).abs_diff(place(to)) > 1);
+            world.block_for(links, planned.duration).await;
+        }
         Fault::DelayInbound(node, millis) => {
             world.delay_inbound(at(node), Duration::from_millis(millis));
             tokio::time::sleep(planned.duration).await;
@@ -553,6 +572,9 @@ impl Fault {
                     .into_iter()
                     .map(|(from, to)| (from + 1, to + 1));
                 format!("links {:?} drop all messages", links.collect::<Vec<_>>())
+            }
+            Fault::Chain(first) => {
+                format!("nodes are connected in a chain from node {}", name(first))
             }
             Fault::Star(hub) => format!("nodes are connected only to node {}", name(hub)),
             Fault::DelayInbound(node, millis) => {

@@ -8,9 +8,9 @@ use quorate_types::RangeId;
 use tokio::time::Instant;
 
 use crate::node::node_id;
-use crate::request::{PROBE_KEY, get_request, put_request};
+use crate::request::{Level, PROBE_KEY, get_request, put_request};
 use crate::workload::Workload;
-use crate::world::{SharedWorld, World};
+use crate::world::{DEFAULT_KEYSPACE, SharedWorld, World};
 
 /// Maximum time after healing for every node to serve requests and for replicas to converge.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -19,9 +19,22 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Waits for all of these conditions, and reports a violation for any that is not met in time.
 pub(crate) async fn await_recovery(world: &SharedWorld) {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
-    for workload in world.plan.workloads.clone() {
+    // Requests would wake idle ranges, so this comes first.
+    if let Err(problem) = await_caught_up(world, deadline).await {
+        return world.report_violation(problem);
+    }
+    let idle = put_request(DEFAULT_KEYSPACE, PROBE_KEY, 0, Level::Linearizable);
+    let probes = world
+        .plan
+        .workloads
+        .iter()
+        .filter_map(|it| Some((it.keyspace(), probe(*it)?)));
+    let probes: Vec<_> = probes
+        .chain([(DEFAULT_KEYSPACE, Request::Put(idle))])
+        .collect();
+    for (keyspace, request) in probes {
         for at in world.healthy_nodes() {
-            if let Err(problem) = await_serving(world, at, workload, deadline).await {
+            if let Err(problem) = await_serving(world, at, keyspace, &request, deadline).await {
                 world.report_violation(problem);
             }
         }
@@ -39,19 +52,46 @@ pub(crate) async fn await_recovery(world: &SharedWorld) {
     ));
 }
 
+/// Every node must catch up even on ranges that get no request. Rolling restarts wait for that.
+async fn await_caught_up(world: &World, deadline: Instant) -> Result<(), String> {
+    // A split, merge or move may wait for a node with a corrupt disk forever.
+    for at in world.all().filter(|_| !world.has_corrupt_node()) {
+        while let Some(process) = world.process(at)
+            && let Some(range) = process
+                .raft
+                .find_lagging_range(Instant::now() + POLL_INTERVAL)
+                .await
+        {
+            if Instant::now() >= deadline {
+                return Err(format!(
+                    "unready node {}: range {range} has not caught up",
+                    at + 1
+                ));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
+/// A request at the strongest level of a workload's keyspace.
+fn probe(workload: Workload) -> Option<Request> {
+    let (keyspace, level) = (workload.keyspace(), workload.strongest_level());
+    Some(match workload {
+        // Its keyspace does not serve the native API. The replicas are still compared.
+        Workload::Etcd => return None,
+        _ if workload.keeps_values() => Request::Put(put_request(keyspace, PROBE_KEY, 0, level)),
+        _ => Request::Get(get_request(keyspace, PROBE_KEY, level.for_reads())),
+    })
+}
+
 async fn await_serving(
     world: &World,
     at: usize,
-    workload: Workload,
+    keyspace: &str,
+    request: &Request,
     deadline: Instant,
 ) -> Result<(), String> {
-    let (keyspace, level) = (workload.keyspace(), workload.strongest_level());
-    let request = match workload {
-        // Its keyspace does not serve the native API. The replicas are still compared.
-        Workload::Etcd => return Ok(()),
-        _ if workload.keeps_values() => Request::Put(put_request(keyspace, PROBE_KEY, 0, level)),
-        _ => Request::Get(get_request(keyspace, PROBE_KEY, level.for_reads())),
-    };
     while let Err(failure) = world
         .serve(at, Duration::from_secs(2), request.clone())
         .await
@@ -69,6 +109,19 @@ async fn await_serving(
 }
 
 impl World {
+    /// A real node rejects a log entry above the message limit, however often it is proposed.
+    pub(crate) fn check_entry_sizes(&self) {
+        let (bytes, limit) = (
+            self.truth.lock().largest_entry_bytes,
+            self.plan.message_max_bytes(),
+        );
+        if bytes > limit {
+            self.report_violation(format!(
+                "oversized log entry of {bytes} bytes; the limit is {limit}"
+            ));
+        }
+    }
+
     /// Checks that all replicas have converged and have no pending work.
     pub(crate) fn check_converged(&self) -> Result<(), String> {
         self.check_changes_complete()?;

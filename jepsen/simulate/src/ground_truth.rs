@@ -19,6 +19,8 @@ pub(crate) struct GroundTruth {
     pub(crate) has_bad_links: bool,
     /// When a fault last began or ended, or a process started or stopped.
     pub(crate) changed_at: Instant,
+    /// The size of the largest log entry that a leader has sent.
+    pub(crate) largest_entry_bytes: usize,
     /// The largest difference between two clock offsets so far.
     clock_spread: Duration,
 }
@@ -63,6 +65,7 @@ impl GroundTruth {
             nodes: vec![node; nodes],
             has_bad_links: false,
             changed_at: now,
+            largest_entry_bytes: 0,
             clock_spread: Duration::ZERO,
         }
     }
@@ -76,6 +79,10 @@ impl GroundTruth {
         event: DeliveryEvent,
     ) {
         let is_copy = matches!(&envelope.body, Some(Body::Eventual(it)) if matches!(it.request, Some(Request::Stores(_))));
+        if let Some(Body::Append(append)) = &envelope.body {
+            let sizes = append.entries.iter().map(|it| it.payload.len());
+            self.largest_entry_bytes = sizes.fold(self.largest_entry_bytes, usize::max);
+        }
         let call = envelope.id;
         match event {
             DeliveryEvent::Lost if is_copy => {

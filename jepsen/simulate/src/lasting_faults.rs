@@ -32,6 +32,7 @@ const KINDS: &[Kind] = &[
         Fault::BlockLinks(rng.next_u64() & rng.next_u64())
     }),
     kind(Family::Network, |rng| Fault::Star(rng.next_u64())),
+    kind(Family::Network, |rng| Fault::Chain(rng.next_u64())),
     kind(Family::Network, |rng| Fault::Pause(rng.next_u64())),
     kind(Family::Network, |rng| {
         Fault::DelayInbound(rng.next_u64(), one_of(rng, &[30, 100, 700, 1_500, 2_500]))

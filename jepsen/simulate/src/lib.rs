@@ -10,6 +10,7 @@
 //!
 //! Real sockets and processes are in `quorate-lab`, and argument parsing is in the command line.
 
+mod concurrent_faults;
 mod faults;
 mod final_checks;
 mod ground_truth;

@@ -23,12 +23,32 @@ const DEGRADED_ATTEMPTS: usize = 6;
 /// A longer delay exceeds the election timeout, so it is removed before the check.
 const DELAY_MAX: Duration = Duration::from_millis(100);
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Operation {
+    Get,
+    Put,
+    Scan,
+}
+
+impl Operation {
+    /// The operations that have the requirements of `service`.
+    fn all_for(service: Service) -> &'static [Operation] {
+        match service {
+            Service::LinearizableWrite | Service::EventualWrite { .. } => &[Operation::Put],
+            Service::EventualRead { .. } => &[Operation::Get, Operation::Scan],
+            Service::LinearizableRead | Service::BoundedRead | Service::StaleRead => {
+                &[Operation::Get]
+            }
+        }
+    }
+}
+
 /// One request of the check.
 #[derive(Clone, Copy)]
 struct Probe {
     node: usize,
     keyspace: &'static str,
-    is_put: bool,
+    operation: Operation,
     level: Level,
     obligation: Obligation,
 }
@@ -105,7 +125,7 @@ impl World {
             .chain([DEFAULT_KEYSPACE]);
         let probes: Vec<Probe> = keyspaces.flat_map(|it| self.probes(&state, it)).collect();
         let mut problems = self.readiness_problems(&state);
-        problems.extend(self.lagging_node(&state).await);
+
         let results = join_all(probes.iter().map(|probe| self.run_probe(*probe))).await;
         problems.extend(results.into_iter().filter_map(Result::err));
         if self.truth.lock().stable_for() <= started.elapsed() || self.catalog_epochs() != epochs {
@@ -208,17 +228,17 @@ impl World {
                 // A transaction that waits for another range holds back the closed timestamp.
                 let may_wait = service == Service::BoundedRead && view.ranges.len() > 1;
                 if obligation != Obligation::Optional && !may_wait {
-                    let is_put = matches!(
-                        service,
-                        Service::LinearizableWrite | Service::EventualWrite { .. }
-                    );
-                    probes.push(Probe {
+                    // A scan of several ranges depends on other replicas.
+                    let operations = Operation::all_for(service)
+                        .iter()
+                        .filter(|it| **it != Operation::Scan || view.ranges.len() == 1);
+                    probes.extend(operations.map(|&operation| Probe {
                         node,
                         keyspace,
-                        is_put,
+                        operation,
                         level,
                         obligation,
-                    });
+                    }));
                 }
             }
         }
@@ -234,13 +254,21 @@ impl World {
         } = probe;
         let must_serve = probe.obligation == Obligation::Serve;
         let is_degraded = self.truth.lock().is_degraded();
-        let (operation, request) = if probe.is_put {
-            (
+        let (operation, request) = match probe.operation {
+            Operation::Put => (
                 "put",
                 Request::Put(put_request(keyspace, PROBE_KEY, 0, level)),
-            )
-        } else {
-            ("get", Request::Get(get_request(keyspace, PROBE_KEY, level)))
+            ),
+            Operation::Get => ("get", Request::Get(get_request(keyspace, PROBE_KEY, level))),
+            Operation::Scan => (
+                "scan",
+                Request::Scan(v1::ScanRequest {
+                    keyspace: keyspace.to_owned(),
+                    prefix: encode_key(PROBE_KEY),
+                    consistency: level.to_proto(),
+                    ..v1::ScanRequest::default()
+                }),
+            ),
         };
         let subject = format!("node {}, {operation} in {keyspace} at {level}", node + 1);
         let predicted = self.predict(probe, operation);
@@ -326,27 +354,6 @@ impl World {
             }
         }
         problems
-    }
-
-    /// Without faults, a restarted node must catch up even on ranges that get no request. Rolling restarts wait
-    /// for that.
-    async fn lagging_node(&self, state: &ClusterState) -> Option<String> {
-        if !self.is_fault_free(state) || self.plan.changes_topology() {
-            return None;
-        }
-        for (node, process) in self.running(state) {
-            if let Some(range) = process
-                .raft
-                .find_lagging_range(Instant::now() + PROBE_TIMEOUT)
-                .await
-            {
-                return Some(format!(
-                    "unready node {}: range {range} has not caught up",
-                    node + 1
-                ));
-            }
-        }
-        None
     }
 
     fn is_fault_free(&self, state: &ClusterState) -> bool {

@@ -5,13 +5,14 @@
 
 use std::time::Duration;
 
+use quorate_eventual::EventualOptions;
 use quorate_storage::disk::sim::SeededRng;
 use quorate_types::planted::Bugs;
 
 use crate::faults::{Fault, KINDS, Kind, ScheduledFault};
-use crate::lasting_faults;
 use crate::settings::{Setting, Settings};
 use crate::workload::Workload;
+use crate::{concurrent_faults, lasting_faults};
 
 /// Inclusive bounds of the counts that a seed chooses.
 const NODES: (u64, u64) = (3, 7);
@@ -20,6 +21,7 @@ const FAULTS: (u64, u64) = (2, 24);
 const TOPOLOGY: (u64, u64) = (1, 12);
 const SPLITS: (u64, u64) = (1, 6);
 const MERGES: (u64, u64) = (2, 16);
+const TRANSFERS: (u64, u64) = (1, 4);
 const REGIONS: (u64, u64) = (1, 4);
 /// Maximum number of short faults in a seed that also has lasting ones.
 const FAULTS_WITH_LASTING_MAX: usize = 8;
@@ -29,6 +31,8 @@ const PAUSE_PER_CLIENT_MS: u64 = 10;
 const LEASE_BOUND_MS: u64 = 200;
 /// Maximum number of workloads in a run. With more, each has too few clients to cause contention.
 const WORKLOADS_MAX: usize = 4;
+/// An entry that absorbs many small keys can be nearly this large.
+const MESSAGE_LIMIT_MIN_BYTES: usize = 1_100 << 10;
 /// Default duration of the workload, in simulated time.
 pub(crate) const TIME_DEFAULT: Duration = Duration::from_secs(8);
 
@@ -251,6 +255,9 @@ impl Plan {
         generated.extend(splits(seed, options.family, generated.len()));
         generated.extend(merges(seed, options.family, generated.len()));
         generated.extend(region_faults(seed, options.family, generated.len()));
+        generated.extend(transfers(seed, options.family, generated.len()));
+        generated.extend(concurrent_faults::plan(seed, options.family, &generated));
+        generated.extend(clock_offsets(seed, options.family, generated.len()));
         if nodes > settings.replication.max(3) as usize {
             generated.extend(join(seed, options.family, generated.len()));
         }
@@ -302,7 +309,14 @@ impl Plan {
     /// The size of a WAL segment that holds the plan's largest log entry, or 0 if any segment does.
     pub(crate) fn segment_bytes_min(&self) -> u64 {
         let has_large_values = self.workloads.contains(&Workload::LargeValues);
-        (4 * self.settings.value_max_bytes).max(1 << 20) * u64::from(has_large_values)
+        (8 * self.settings.value_max_bytes).clamp(1 << 20, 64 << 20) * u64::from(has_large_values)
+    }
+
+    /// The size limit of eventual messages and log entries. Where possible it is lowered to three large values,
+    /// so that runs reach it with little data.
+    pub(crate) fn message_max_bytes(&self) -> usize {
+        let real = EventualOptions::default().message_max_bytes;
+        (3 * self.settings.value_max_bytes as usize).clamp(MESSAGE_LIMIT_MIN_BYTES, real)
     }
 
     /// The clock error bound of the keyspaces that use lease reads.
@@ -338,11 +352,11 @@ fn with_features(seed: u64, family: Family, settings: Settings) -> Settings {
         rng.percent(30) && matches!(family, Family::All | Family::Topology | Family::Regions);
     Settings {
         split_bytes: one_of(&mut rng, &[1_000, 4_000]) * u64::from(splits),
-        // Three of the largest values exceed a message. They are rare because they take seconds of CPU time.
-        value_max_bytes: if rng.percent(8) {
+        // Values that exceed the real message limit together are rare, because they take seconds of CPU time.
+        value_max_bytes: if rng.percent(1) {
             8 << 20
         } else {
-            one_of(&mut rng, &[100, 4 << 10, 70 << 10])
+            one_of(&mut rng, &[100, 4 << 10, 70 << 10, 384 << 10])
         },
         checks_liveness: rng.percent(40) || lasting_faults::are_enabled(seed),
         stays_busy: rng.percent(30),
@@ -435,6 +449,26 @@ fn merges(seed: u64, family: Family, first: usize) -> Vec<ScheduledFault> {
             boundary: rng.next_u64(),
         }
     })
+}
+
+/// Plans leadership transfers with a separate RNG, numbered from `first`.
+fn transfers(seed: u64, family: Family, first: usize) -> Vec<ScheduledFault> {
+    range_changes(seed ^ 0x7a4f, family, TRANSFERS, first, |rng| {
+        Fault::TransferLeadership(rng.next_u64())
+    })
+}
+
+/// In some seeds, sets three clocks off from the start, by no more than the cluster tolerates.
+fn clock_offsets(seed: u64, family: Family, first: usize) -> Vec<ScheduledFault> {
+    let mut rng = SeededRng::new(seed ^ 0xc10c);
+    let is_enabled = matches!(family, Family::All | Family::Clocks) && rng.percent(30);
+    let planned = (first..first + 3).map(|number| ScheduledFault {
+        number,
+        at: Duration::ZERO,
+        duration: Duration::ZERO,
+        fault: Fault::ClockJump(number as u64, one_of(&mut rng, &[-200, -50, 50, 200])),
+    });
+    planned.filter(|_| is_enabled).collect()
 }
 
 fn range_changes(

@@ -221,6 +221,7 @@ async fn run_phases(world: &SharedWorld) -> Vec<Recorder> {
     }
     world.heal_all().await;
     await_recovery(world).await;
+    world.check_entry_sizes();
     // A failure from just before healing surfaces a moment later, so the reaper runs until now.
     reaper.abort();
     if let Some(inspector) = inspector {

@@ -13,6 +13,7 @@ mod locks;
 mod observer;
 mod outcomes;
 mod prefixes;
+mod sequential;
 mod sessions;
 mod sets;
 mod size_limits;
@@ -199,7 +200,10 @@ impl Workers {
             }
             Workload::Etcd | Workload::Fences | Workload::Batches | Workload::Expiring => {}
             Workload::Tokens | Workload::Await | Workload::Prefixes | Workload::LastWriteWins => {}
-            Workload::Counters | Workload::Leases | Workload::LargeValues => {}
+            Workload::Counters
+            | Workload::Leases
+            | Workload::LargeValues
+            | Workload::Sequential => {}
         }
     }
 
@@ -270,6 +274,7 @@ impl Client {
                 Workload::Cache => self.fill_cache().await,
                 Workload::LargeValues => self.put_large().await,
                 Workload::Etcd => self.etcd_register(key).await,
+                Workload::Sequential => self.write_during_scan().await,
                 Workload::Index | Workload::EventualIndex | Workload::Unique => {
                     self.indexed(key).await
                 }
@@ -341,7 +346,10 @@ impl Client {
     }
 
     /// Sends a request to a random node. A put, delete or update gets a request ID.
-    async fn send(&mut self, mut request: Request) -> Result<Response, Failure> {
+    fn send(
+        &mut self,
+        mut request: Request,
+    ) -> impl Future<Output = Result<Response, Failure>> + use<> {
         let (at, timeout) = (self.node(), self.random_timeout());
         match &mut request {
             Request::Put(it) => it.request_id = Some(self.next_request_id(at)),
@@ -349,7 +357,8 @@ impl Client {
             Request::Update(it) => it.request_id = Some(self.next_request_id(at)),
             _ => {}
         }
-        self.world.serve(at, timeout, request).await
+        let world = self.world.clone();
+        async move { world.serve(at, timeout, request).await }
     }
 
     /// Scans a prefix at a random node. `None` if that fails.

@@ -583,6 +583,7 @@ impl World {
             range_max_bytes: Some(settings.split_bytes).filter(|bytes| *bytes > 0),
             eventual: EventualOptions {
                 absorb_keys_max: settings.absorb_keys_max,
+                message_max_bytes: self.plan.message_max_bytes(),
                 close_interval: if settings.closes_at_once {
                     Duration::ZERO
                 } else {

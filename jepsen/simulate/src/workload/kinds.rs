@@ -63,11 +63,13 @@ pub enum Workload {
     LargeValues,
     /// Like `Registers`, through etcd's API.
     Etcd,
+    /// Sequential puts to several ranges, which concurrent scans must see in order.
+    Sequential,
 }
 
 impl Workload {
     /// Every workload.
-    pub const ALL: [Workload; 26] = [
+    pub const ALL: [Workload; 27] = [
         Workload::Registers,
         Workload::Mixed,
         Workload::Siblings,
@@ -94,6 +96,7 @@ impl Workload {
         Workload::Cache,
         Workload::LargeValues,
         Workload::Etcd,
+        Workload::Sequential,
     ];
 
     /// Looks up a workload by name.
@@ -136,6 +139,7 @@ impl Workload {
             Workload::Cache => "cache",
             Workload::LargeValues => "large-values",
             Workload::Etcd => "etcd",
+            Workload::Sequential => "sequential",
         }
     }
 
@@ -151,6 +155,7 @@ impl Workload {
             Workload::Sets | Workload::Batches | Workload::Expiring | Workload::Unique => "strong",
             Workload::Mixed | Workload::Sessions | Workload::Fences | Workload::Index => "mixed",
             Workload::Outcomes | Workload::Prefixes | Workload::Quota | Workload::Etcd => "strong",
+            Workload::Sequential => "strong",
             Workload::Tokens | Workload::Await | Workload::Maps | Workload::LastWriteWins => {
                 "mixed"
             }
@@ -238,6 +243,7 @@ impl Workload {
             {
                 format!("hash({ranges})")
             }
+            Workload::Sequential => format!("hash({})", ranges.max(3)),
             _ => "ordered".to_owned(),
         }
     }
@@ -264,6 +270,7 @@ impl Workload {
             | Workload::Leases
             | Workload::Quota
             | Workload::Cache
+            | Workload::Sequential
             | Workload::LargeValues => return None,
         };
         let options = Options {

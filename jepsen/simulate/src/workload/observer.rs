@@ -10,6 +10,17 @@ use crate::situations::Situation;
 /// Gets choose among the keys of this many latest writes.
 const RECENT_WRITES: u64 = 30;
 
+/// A linearizable scan of one row. The first page determines a scan's revision, which is all that the check needs.
+pub(super) fn first_page_request(keyspace: &str) -> Request {
+    Request::Scan(v1::ScanRequest {
+        keyspace: keyspace.to_owned(),
+        keys_only: true,
+        limit: 1,
+        consistency: Level::Linearizable.to_proto(),
+        ..v1::ScanRequest::default()
+    })
+}
+
 impl Client {
     pub(super) async fn observe(&mut self) {
         let keyspace = self.keyspace();
@@ -35,15 +46,8 @@ impl Client {
         .ok();
     }
 
-    /// The first page of a scan determines its revision, which is all that the check needs.
     async fn observe_scan(&mut self) {
-        let request = Request::Scan(v1::ScanRequest {
-            keyspace: self.keyspace().to_owned(),
-            keys_only: true,
-            limit: 1,
-            consistency: Level::Linearizable.to_proto(),
-            ..v1::ScanRequest::default()
-        });
+        let request = first_page_request(self.keyspace());
         if self.send(request).await.is_ok() && self.world.range_count(self.keyspace()) > 1 {
             self.world.reach(Situation::ScanOfSeveralRanges);
         }

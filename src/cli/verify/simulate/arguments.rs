@@ -24,7 +24,7 @@ Scenarios: all (each seed picks some), calm, network, crashes, disks, clocks, to
 Workloads: registers (a strong keyspace), mixed (both stores on the same keys), siblings (an
 eventual keyspace), transactions, sessions, watches, locks, fences, sets, batches, expiring,
 index, eventual-index, unique, tokens, await, outcomes, prefixes, maps, last-write-wins, counters,
-leases, quota, cache, large-values, etcd. By default, each seed picks some of them.
+leases, quota, cache, large-values, etcd, sequential. By default, each seed picks some of them.
 
 Runs are deterministic: the same seed produces the same run. A failing run is shrunk, and the
 command that replays it is printed. See docs/internals/simulation.md for how to debug a seed.

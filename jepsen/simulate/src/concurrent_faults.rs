@@ -1,0 +1,51 @@
+//! Plans faults that begin together with an operation, such as a split or a leadership transfer. These
+//! operations take milliseconds, so independently timed faults rarely interrupt them.
+
+use std::time::Duration;
+
+use quorate_storage::disk::sim::SeededRng;
+
+use crate::faults::{Fault, Kind, ScheduledFault, kind};
+use crate::plan::{Family, one_of};
+
+/// The percentage of operations that get a fault, and the maximum number of such faults in a seed.
+const OPERATIONS_PERCENT: u64 = 60;
+const FAULTS_MAX: usize = 3;
+/// A fault begins just before its operation, or up to this many milliseconds later.
+const DELAYS_MS: [u64; 4] = [0, 0, 20, 200];
+/// The shorter faults end before the failure detector notices them.
+const DURATIONS_MS: [u64; 4] = [100, 300, 1_500, 4_000];
+
+const KINDS: &[Kind] = &[
+    kind(Family::Network, |rng| Fault::Isolate(rng.next_u64())),
+    kind(Family::Network, |rng| Fault::Partition(rng.next_u64())),
+    kind(Family::Network, |rng| Fault::BlockLinks(rng.next_u64())),
+    kind(Family::Crashes, |rng| Fault::PowerCut(rng.next_u64())),
+];
+
+/// Faults for some of the operations in `planned`, numbered after them.
+pub(crate) fn plan(seed: u64, family: Family, planned: &[ScheduledFault]) -> Vec<ScheduledFault> {
+    let mut rng = SeededRng::new(seed ^ 0xc0c0);
+    let kinds = family.select(KINDS);
+    let mut operations = planned.to_vec();
+    operations.retain(|it| {
+        it.fault.is_operation() && !kinds.is_empty() && rng.percent(OPERATIONS_PERCENT)
+    });
+    while operations.len() > FAULTS_MAX {
+        operations.remove(rng.below(operations.len() as u64) as usize);
+    }
+    let faults = operations
+        .iter()
+        .zip(planned.len()..)
+        .map(|(operation, number)| {
+            let delay_max = one_of(&mut rng, &DELAYS_MS);
+            let delay = Duration::from_millis(rng.below(delay_max + 1));
+            ScheduledFault {
+                number,
+                at: (operation.at + delay).saturating_sub(Duration::from_millis(1)),
+                duration: Duration::from_millis(one_of(&mut rng, &DURATIONS_MS)),
+                fault: (one_of(&mut rng, &kinds).generate)(&mut rng),
+            }
+        });
+    faults.collect()
+}
