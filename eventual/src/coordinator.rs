@@ -200,6 +200,10 @@ impl EventualNode {
         let memory = rungs.iter().all(|rung| rung.memory) && !written.folds;
         // A fold replaces earlier increments, so it must be durable here before any other node sees it.
         let may_fold = written.folds || replayed && placement.policy.is_typed();
+        if memory || may_fold {
+            // A clean shutdown syncs only what is queued in the WAL, and readers can already see the write.
+            replica.flush_appends();
+        }
         let pending_sync = if memory || is_planted(Bug::AcknowledgeBeforeSync) {
             None
         } else if may_fold || is_planted(Bug::IgnoreStalledDisk) {

@@ -27,6 +27,7 @@ use crate::replica::rows::RowKeys;
 use crate::replica::tree::{HashTree, Sum, hash_of};
 
 mod absorb_queue;
+mod append_buffer;
 mod clock_growth;
 mod dot_counter;
 mod drain;
@@ -45,6 +46,7 @@ pub mod tree;
 mod trim_pause;
 mod visible;
 
+use self::append_buffer::AppendBuffer;
 use self::dot_counter::DotCounter;
 pub(crate) use self::inheritance::InheritedState;
 pub(crate) use self::open::OpenParams;
@@ -157,7 +159,9 @@ pub(crate) struct Replica {
     pub(crate) range: RangeId,
     actor: Actor,
     table: RangeTable,
+    /// For reads and purges; entries are written through `appends`.
     log: GroupLog,
+    appends: Arc<AppendBuffer>,
     rows: RowKeys,
     /// The committed state of the range's Raft log; `None` if it has no log.
     committed_state: Option<Arc<dyn CommittedState>>,
@@ -547,7 +551,7 @@ impl Replica {
         let (done, synced) = SyncHandle::pair();
         // A duplicate has no entry; the callback then waits for everything already queued.
         let entries = self.stage_step(state, step)?;
-        self.log.append(entries, done);
+        self.appends.append(entries, done);
         Ok(synced)
     }
 
@@ -635,7 +639,7 @@ impl Replica {
             }
         }
         // With only duplicates there are no entries; the callback then waits for everything already queued.
-        self.log.append(entries, make_callback(refused));
+        self.appends.append(entries, make_callback(refused));
     }
 
     /// Applies one step.
@@ -685,7 +689,7 @@ impl Replica {
         };
         let (done, synced) = SyncHandle::pair();
         self.write_step(state, &step, changes, &mut entries);
-        self.log.append(entries, done);
+        self.appends.append_deferred(entries, done);
         Ok(LocalWrite {
             dot: self.first_dot(&deltas, state),
             deltas: encoded,
@@ -768,7 +772,7 @@ impl Replica {
     /// Waits until all changes so far are on disk.
     pub(crate) fn sync_all(&self) -> SyncHandle {
         let (done, synced) = SyncHandle::pair();
-        self.log.append(Vec::new(), done);
+        self.appends.append(Vec::new(), done);
         synced
     }
 

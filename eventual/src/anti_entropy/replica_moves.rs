@@ -263,7 +263,11 @@ impl Inner {
     /// Removes the replica of a range that no longer exists, and its data.
     pub(crate) async fn drop_replica(&self, range: RangeId) {
         self.move_state.dropping.lock().insert(range);
-        self.replicas.write().remove(&range);
+        let removed = self.replicas.write().remove(&range);
+        if let Some(replica) = removed {
+            // No entry may follow the removal of its log group.
+            replica.flush_appends();
+        }
         self.drop_data(range).await;
     }
 

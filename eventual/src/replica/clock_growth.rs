@@ -55,7 +55,7 @@ impl Replica {
                 .for_each(|key| state.overlay.absorb_queue.insert(key));
         }
         let (done, synced) = SyncHandle::pair();
-        self.log.append(entries, done);
+        self.appends.append(entries, done);
         synced
     }
 

@@ -61,6 +61,7 @@ impl Replica {
     pub(crate) fn end(&self) -> Result<FinalState, EventualError> {
         let mut state = self.state.lock();
         state.has_ended = true;
+        self.flush_appends();
         let mut rows = Vec::new();
         self.for_each_row(self.rows.records_from(&[]), |row, version| {
             let record = Record::decode(&version.value)?;

@@ -11,6 +11,7 @@ use quorate_storage::log::{LogId, NodeLog};
 use quorate_types::RangeId;
 use quorate_types::causal::{Actor, Clock, Record, UnsettledKeys};
 
+use super::append_buffer::AppendBuffer;
 use super::dot_counter::DotCounter;
 use super::overlay::Overlay;
 use super::visible::VisibleWindow;
@@ -64,10 +65,12 @@ impl Replica {
             Some(filled) => filled[..] == [1],
             None => is_initial_member,
         };
+        let log = log.group(id);
         let replica = Replica {
             range,
             actor,
-            log: log.group(id),
+            appends: AppendBuffer::new(log.clone()),
+            log,
             rows,
             committed_state,
             has_inherited: AtomicBool::new(false),
