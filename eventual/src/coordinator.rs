@@ -16,6 +16,7 @@ pub(crate) mod scan;
 pub mod staleness;
 pub(crate) mod write_observer;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -180,7 +181,9 @@ impl EventualNode {
             Box::pin(inner.await_drained(&replica, &placement, request.first_deadline())).await;
         }
         let known = self.fetch_session_state(request, &placement).await?;
-        request.await_disk(inner.log.ready()).await?;
+        if !inner.log.is_ready() {
+            request.await_disk(inner.log.ready()).await?;
+        }
         self.catch_up_for_ladder(request).await;
         let required_copies = rungs.iter().map(|rung| rung.required).max().unwrap_or(1);
         let required_copies = u8::try_from(required_copies).unwrap_or(u8::MAX);
@@ -218,7 +221,6 @@ impl EventualNode {
         let strong = self
             .try_strong_rungs(request, &prerequisites, &written.deltas)
             .await;
-        let dots = dots_of(&written.deltas)?;
         let stored = StoredWrite {
             range: request.range,
             key: request.key.clone(),
@@ -257,7 +259,7 @@ impl EventualNode {
             committed: strong.met_rung.map(|(_, revision)| revision),
             failed,
             dot: written.dot,
-            dots,
+            dots: written.dots,
             tally,
             state: written.state,
             replayed,
@@ -290,14 +292,15 @@ impl EventualNode {
             deadline: request.first_deadline(),
         };
         if !is_exact {
-            return Ok(self.read(read).await?.state);
+            // Boxed, to keep the future of every other write small.
+            return Ok(Box::pin(self.read(read)).await?.state);
         }
         // The delete works without the values. It needs them only to report that the key existed.
         let now = Instant::now();
         let remaining = read.deadline.saturating_duration_since(now);
         read.deadline = now + DELETE_LOOKUP_TIMEOUT.min(remaining / 4);
         read.wanted.best_effort_after = Some(read.deadline);
-        let found = self.read(read).await;
+        let found = Box::pin(self.read(read)).await;
         Ok(found.map(|found| found.state).unwrap_or_default())
     }
 
@@ -369,14 +372,18 @@ impl EventualNode {
             expiry: request.expiry,
             author: request.author,
         };
-        let mut view = KeyState::default();
+        let has_prerequisites = !request.strong.is_empty() && placement.policy.is_typed();
+        let mut planned_from = None;
         let mut removal = None;
         let plan_deltas = |current_state: &KeyState, actor, last| {
-            view = current_state.clone();
-            view.join(known);
+            let mut view = Cow::Borrowed(current_state);
+            if !known.context().is_empty() {
+                view.to_mut().join(known);
+            }
             let planned = planned(request, placement, &view, actor, last)?;
             removal = (request.update == Update::Delete)
                 .then(|| Removal::classify(placement.policy, &view, &planned, request.timestamp));
+            planned_from = has_prerequisites.then(|| view.into_owned());
             Ok(planned)
         };
         let written = if primary {
@@ -386,10 +393,9 @@ impl EventualNode {
         };
         let witness = &self.inner.options.witness;
         witness.observe(request.range, &request.key, &written.deltas);
-        let prerequisites = if request.strong.is_empty() || !placement.policy.is_typed() {
-            Vec::new()
-        } else {
-            self.prerequisites(request, placement, &view, &written.deltas)?
+        let prerequisites = match planned_from {
+            Some(view) => self.prerequisites(request, placement, &view, &written.deltas)?,
+            None => Vec::new(),
         };
         Ok(AppliedWrite {
             written,
@@ -476,6 +482,7 @@ fn reapply_write(
     };
     let written = LocalWrite {
         dot,
+        dots: dots_of(&deltas)?,
         deltas,
         folds: false,
         state,

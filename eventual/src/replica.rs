@@ -116,6 +116,8 @@ pub(crate) struct WriteMetadata {
 pub(crate) struct LocalWrite {
     /// Its dot; the first one if it has several deltas.
     pub(crate) dot: Dot,
+    /// The dots of all its deltas.
+    pub(crate) dots: Dots,
     /// Its encoded deltas.
     pub(crate) deltas: Vec<Bytes>,
     /// It folds earlier increments, so it must be synced before it is replicated, whatever `ack` was
@@ -435,7 +437,7 @@ impl Replica {
         if !before.is_stored {
             changes.push(self.put(self.rows.leaf(key), Bytes::new(), index));
         }
-        let known = before.clone().into_stored_record();
+        let known = before.stored_record();
         self.put_expiry(
             key,
             first_expiry(&known),
@@ -507,6 +509,9 @@ impl Replica {
         index: u64,
         changes: &mut Vec<Change>,
     ) {
+        if state.unsettled.is_empty() {
+            return;
+        }
         for key in state.unsettled.due(&state.clock, SETTLE_KEYS_MAX) {
             if except == Some(&key) {
                 continue;
@@ -677,11 +682,11 @@ impl Replica {
         let (deltas, folds) =
             self.assign_dots(state, |last| plan_deltas(&view, self.actor, last), stamp)?;
         let mut entries = Vec::new();
-        if before.is_seed() && !deltas.is_empty() {
+        let (index, mut changes) = (state.index + 1 + u64::from(before.is_seed()), Vec::new());
+        let after = self.accept(state, key, &before, &deltas, index, &mut changes);
+        if before.is_seed() && after.is_some() {
             self.write_seed(state, key.clone(), &before.record, &mut entries);
         }
-        let (index, mut changes) = (state.index + 1, Vec::new());
-        let after = self.accept(state, key, &before, &deltas, index, &mut changes);
         let encoded: Vec<Bytes> = deltas.iter().map(Delta::encode).collect();
         let step = Step::Accept {
             key: key.clone(),
@@ -692,6 +697,7 @@ impl Replica {
         self.appends.append_deferred(entries, done);
         Ok(LocalWrite {
             dot: self.first_dot(&deltas, state),
+            dots: deltas.iter().map(|delta| delta.dot).collect(),
             deltas: encoded,
             folds,
             state: self.view_of(
@@ -733,6 +739,7 @@ impl Replica {
         hinted_state.join_deltas(&deltas);
         Ok(LocalWrite {
             dot: self.first_dot(&deltas, state),
+            dots: deltas.iter().map(|delta| delta.dot).collect(),
             deltas: encoded.into_iter().map(|(_, delta)| delta).collect(),
             folds,
             state: hinted_state,

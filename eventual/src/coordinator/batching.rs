@@ -81,13 +81,16 @@ impl Lane {
     fn try_add_sender(&mut self, timing: SendTiming) -> bool {
         let has_pending_sender =
             self.pending_sender == Some(SendTiming::Now) || self.pending_sender == Some(timing);
+        if has_pending_sender {
+            return false;
+        }
         let is_full = self.waiting.len() >= BATCH_STORES_MAX || self.bytes >= BATCH_BYTES_MAX;
         let is_slow = self
             .sent
             .is_some_and(|sent| sent.elapsed() >= PIPELINE_AFTER);
         let may_send =
             self.senders == usize::from(self.pending_sender.is_some()) || is_full || is_slow;
-        let should_spawn = !has_pending_sender && may_send && self.senders < MESSAGES_IN_FLIGHT_MAX;
+        let should_spawn = may_send && self.senders < MESSAGES_IN_FLIGHT_MAX;
         if should_spawn {
             self.senders += 1;
             self.pending_sender = Some(timing);
@@ -176,7 +179,8 @@ impl Inner {
             if batch.is_empty() {
                 return;
             }
-            let late = |waiting: &QueuedWrite| waiting.since.elapsed() >= STORE_TIMEOUT;
+            let now = Instant::now();
+            let late = |waiting: &QueuedWrite| now.duration_since(waiting.since) >= STORE_TIMEOUT;
             let timed_out: Vec<_> = batch.extract_if(.., |waiting| late(waiting)).collect();
             let failure = Err(PeerFailure::NotSent(lane_key.to));
             self.report_results(lane_key, timed_out, &failure).await;

@@ -156,8 +156,9 @@ impl Inner {
                 return Err(error);
             }
             let lag = metrics::histogram!("quorate_absorption_lag_seconds");
+            let now = Instant::now();
             for since in small.since.iter().chain(&large.since) {
-                lag.record(since.elapsed().as_secs_f64());
+                lag.record(now.duration_since(*since).as_secs_f64());
             }
             let keys = small.items.len() + large.items.len();
             metrics::counter!("quorate_absorbed_keys_total").increment(keys as u64);

@@ -263,11 +263,8 @@ impl EventualNode {
             deltas: [prerequisites, deltas].concat(),
         };
         for (index, deadline) in request.strong.iter().enumerate() {
-            match self
-                .inner
-                .propose(request.range, &proposal, *deadline)
-                .await
-            {
+            // Boxed, to keep the future of a write without strong rungs small.
+            match Box::pin(self.inner.propose(request.range, &proposal, *deadline)).await {
                 Ok(revision) => {
                     strong.met_rung = Some((index, revision));
                     return strong;

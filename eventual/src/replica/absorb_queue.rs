@@ -20,16 +20,16 @@ pub(super) type QueuePosition = (Instant, u64);
 impl AbsorbQueue {
     /// Queues a key that just changed. A key that is already queued keeps its position.
     pub(super) fn insert(&mut self, key: Bytes) {
-        self.insert_since(key, Instant::now());
+        self.insert_since(&key, Instant::now());
     }
 
     /// Like `insert`, for a key that changed at `since`.
-    pub(super) fn insert_since(&mut self, key: Bytes, since: Instant) {
-        if self.position_of.contains_key(&key) {
+    pub(super) fn insert_since(&mut self, key: &[u8], since: Instant) {
+        if self.position_of.contains_key(key) {
             return;
         }
         // Copy the key: it may be a slice of a large message, and may wait for as long as a partition lasts.
-        let key = Bytes::copy_from_slice(&key);
+        let key = Bytes::copy_from_slice(key);
         let position = (since, self.next);
         self.next += 1;
         self.position_of.insert(key.clone(), position);

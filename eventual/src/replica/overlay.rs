@@ -2,6 +2,7 @@
 //! rules are in `quorate_types::causal::overlay`. This module stores the rows, selects the keys to absorb,
 //! and decides when a row may be trimmed.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -76,11 +77,11 @@ impl Row {
     }
 
     /// The stored record; empty for a new row.
-    pub(super) fn into_stored_record(self) -> Record {
+    pub(super) fn stored_record(&self) -> Cow<'_, Record> {
         if self.is_stored {
-            self.record
+            Cow::Borrowed(&self.record)
         } else {
-            Record::default()
+            Cow::default()
         }
     }
 }
@@ -199,7 +200,8 @@ impl Overlay {
     pub(super) fn record_write(&mut self, key: &Bytes, is_new: bool) {
         self.rows += usize::from(is_new);
         self.trim_scheduler.changed();
-        self.absorb_queue.insert(key.clone());
+        self.absorb_queue
+            .insert_since(key, self.trim_scheduler.changed);
     }
 
     /// Records that a row was removed.
@@ -213,7 +215,7 @@ impl Overlay {
     fn requeue(&mut self, items: Vec<(Bytes, Bytes)>, since: Vec<Instant>) {
         (self.proposed_base, self.round) = (None, None);
         for ((key, _), since) in items.into_iter().zip(since) {
-            self.absorb_queue.insert_since(key, since);
+            self.absorb_queue.insert_since(&key, since);
         }
     }
 
@@ -445,8 +447,8 @@ impl Replica {
         Some(since.elapsed())
     }
 
-    /// Writes a seeded row to the table and adds its WAL entry to `entries`. The following step, which
-    /// changes the key, updates the tree and the overlay.
+    /// Adds the WAL entry of a seeded row to `entries`, for replay. The step that changes the key must follow
+    /// under the same lock: it writes the row to the table, and updates the tree and the overlay.
     pub(super) fn write_seed(
         &self,
         state: &mut State,
@@ -454,13 +456,8 @@ impl Replica {
         record: &Record,
         entries: &mut Vec<LogEntry>,
     ) {
-        let index = state.index + 1;
         let record = record.encode();
-        let changes = vec![
-            self.put(self.rows.record(&key), record.clone(), index),
-            self.put(self.rows.leaf(&key), Bytes::new(), index),
-        ];
-        self.write_step(state, &Step::Seed { key, record }, changes, entries);
+        self.write_step(state, &Step::Seed { key, record }, Vec::new(), entries);
     }
 }
 

@@ -184,13 +184,13 @@ impl Gateway {
         respond: impl FnOnce(EventualWriteResult) -> Result<T, GatewayError>,
     ) -> Result<T, GatewayError> {
         let lost = AtomicBool::new(false);
-        let written = self.attempt_write(write, &lost, context, request, respond);
+        let written = self.attempt_write(&write, &lost, context, request, respond);
         adjust_for_lost_attempt(written.await, &lost)
     }
 
     async fn attempt_write<T: OperationResponse>(
         &self,
-        write: EventualWrite<'_>,
+        write: &EventualWrite<'_>,
         lost: &AtomicBool,
         context: &Context,
         request: impl Fn() -> Request,
@@ -204,7 +204,7 @@ impl Gateway {
         } else {
             ResendPolicy::Never
         };
-        let is_local = self.runs_ladder_locally(&write, context);
+        let is_local = self.runs_ladder_locally(write, context);
         let (range, quorum) = (key_ref.range, Quorum::for_write(write.plan));
         if !is_local
             && let Some(done) = self
@@ -218,7 +218,7 @@ impl Gateway {
             .context
             .and_then(|sealed| self.shown_dot_of_context(sealed));
         if is_local && seen.is_none() {
-            let found = self.discover_key_state(&write, context).await?;
+            let found = Box::pin(self.discover_key_state(write, context)).await?;
             (seen, shown) = (Some(found.dots), found.shown);
         }
         self.advance_for_session(&write.session, key_ref.range.id);
@@ -257,7 +257,7 @@ impl Gateway {
         };
         self.throttle_eventual_write(&request, context).await?;
         let done = self.write_through_splits(request, context).await?;
-        respond(self.write_result(&write, &done, shown, context)?)
+        respond(self.write_result(write, done, shown, context)?)
     }
 
     /// Applies backpressure while this node's disk is behind. A write of a `mixed` keyspace with a
@@ -318,7 +318,7 @@ impl Gateway {
     fn write_result(
         &self,
         write: &EventualWrite<'_>,
-        done: &WriteResult,
+        done: WriteResult,
         shown: Option<Dot>,
         context: &Context,
     ) -> Result<EventualWriteResult, GatewayError> {
@@ -352,7 +352,7 @@ impl Gateway {
         if let Some(group) = &group {
             group.count_request(Some(&key_ref.key));
         }
-        let seen = seen_by_writer(&write.update, done);
+        let seen = seen_by_writer(&write.update, &done);
         receipt.session_token = write
             .session
             .token_after(done.range, &seen, group.as_deref());
@@ -363,7 +363,7 @@ impl Gateway {
         Ok(EventualWriteResult {
             has_deleted_key: removal.is_some_and(|removal| removal.has_deleted_key(shown)),
             dot: done.dot.to_string(),
-            state: done.state.clone(),
+            state: done.state,
             receipt,
         })
     }
