@@ -147,7 +147,9 @@ impl<'a> Repairer<'a> {
 
     /// Whether this node is to compare a range with another primary now.
     fn is_due(&self, replica: &Replica, node: NodeId) -> bool {
-        self.inner.peers.reachable(node) && self.inner.repair_history.is_due(replica, node)
+        let inner = self.inner;
+        let has_losses = inner.replication_stats.unacknowledged(node).has_losses;
+        inner.peers.reachable(node) && inner.repair_history.is_due(replica, node, has_losses)
     }
 
     /// See [`EventualNode::repair_lag`].

@@ -14,6 +14,11 @@ const EQUAL_INTERVAL: Duration = Duration::from_secs(30);
 /// In each pair, the node with the lower ID initiates repair. If it has not done so for this long although
 /// the other node has changes, the other node does.
 const INITIATOR_TIMEOUT: Duration = Duration::from_secs(3);
+/// A replica is busy if its WAL grew by this many entries since the previous repair round.
+const BUSY_ENTRIES: u64 = 1_000;
+/// Pause between comparisons of a busy replica. Its tree always differs by the writes in flight, which
+/// repair would send a second time.
+const BUSY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The repair history of one range with one peer.
 struct LastComparison {
@@ -22,6 +27,8 @@ struct LastComparison {
     ended: Instant,
     /// The local log index when the replicas were found equal, if they were.
     equal_at: Option<u64>,
+    /// The local log index at the previous repair round.
+    round_index: Option<u64>,
 }
 
 /// The repair history by range and peer, whichever side initiated.
@@ -41,8 +48,9 @@ impl RepairHistory {
         }
     }
 
-    /// Whether this node should start a comparison with `node` now.
-    pub(crate) fn is_due(&self, replica: &Replica, node: NodeId) -> bool {
+    /// Whether this node should start a comparison with `node` now. Call it once per round.
+    /// `has_losses`: a recent write failed to reach that node.
+    pub(crate) fn is_due(&self, replica: &Replica, node: NodeId, has_losses: bool) -> bool {
         let mut repair_history = self.repair_history.lock();
         let last = repair_history
             .entry((replica.range, node))
@@ -50,13 +58,20 @@ impl RepairHistory {
                 at: Instant::now(),
                 ended: self.started,
                 equal_at: None,
+                round_index: None,
             });
         let age = last.at.elapsed();
-        let is_fresh = last.equal_at == Some(replica.index()) && age < EQUAL_INTERVAL;
+        let index = replica.index();
+        let is_busy = last
+            .round_index
+            .replace(index)
+            .is_some_and(|before| index >= before + BUSY_ENTRIES);
+        let can_wait = is_busy && !has_losses && last.ended.elapsed() < BUSY_INTERVAL;
+        let is_fresh = last.equal_at == Some(index) && age < EQUAL_INTERVAL;
         // Of two filled replicas, the lower ID initiates first. An unfilled replica initiates with all peers,
         // because only its own comparisons count towards filling it.
         let may_initiate = node > self.node || age >= INITIATOR_TIMEOUT;
-        !replica.is_filled() || may_initiate && !is_fresh
+        !replica.is_filled() || may_initiate && !is_fresh && !can_wait
     }
 
     /// Time since the last completed comparison with `node`, or zero if the replicas are known to be equal.
@@ -82,6 +97,7 @@ impl RepairHistory {
             at,
             ended,
             equal_at,
+            round_index: repair_history.get(&pair).and_then(|last| last.round_index),
         };
         repair_history.insert(pair, now);
     }
