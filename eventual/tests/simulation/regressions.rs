@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::join_all;
 use quorate_eventual::EventualNode;
 use quorate_proto::internal::{
     ClockMerge, EventualRequest, Store, Stores, TreeRoot, eventual_request::Request,
@@ -252,5 +254,59 @@ fn unissued_dot_reveals_a_stale_disk() {
             .write(&write_request(SIBLINGS, key(1), update, rung))
             .await;
         assert!(written.is_err());
+    });
+}
+
+async fn put(node: &EventualNode, number: u64) {
+    let update = Update::Put(Bytes::from_static(b"value"));
+    let rung = rung(Copies::One, Duration::from_secs(1));
+    let request = write_request(SIBLINGS, key(number), update, rung);
+    node.write(&request).await.unwrap();
+}
+
+/// A coordinator buffers its WAL entries. A peer's write must not overtake them, and they must be written
+/// although the request that began the batch is cancelled.
+#[test]
+fn buffered_writes_survive_a_power_cut() {
+    run(1, quiet(), |world: SharedWorld| async move {
+        let node = node_with_tree(&world, 0).await;
+        let others: Vec<_> = world.all().skip(1).map(|at| world.id(at)).collect();
+        world.network.partition(&[world.id(0)], &others);
+        assert!(put(&node, 0).now_or_never().is_none());
+        let stored = call(&node, store(1, vec![delta(1, Some("peer"))], false)).await;
+        assert!(matches!(stored, Response::StoresTaken(_)), "{stored:?}");
+        assert!(put(&node, 2).now_or_never().is_none());
+        join_all((3..300).map(|number| put(&node, number))).await;
+        world.cut_power(0);
+        world.restart(0).await;
+        let node = world.node(0).unwrap();
+        for number in 0..300 {
+            let found = read(&node, SIBLINGS, key(number), Copies::One).await;
+            assert_eq!(found.unwrap().state.live().len(), 1, "key {number}");
+        }
+    });
+}
+
+/// A busy range was compared in every round. It must be compared less often, but still be repaired.
+#[test]
+fn a_busy_range_is_repaired_at_longer_intervals() {
+    let mut settings = quiet();
+    settings.options.repair = true;
+    settings.options.repair_interval = Duration::from_secs(1);
+    run(1, settings, |world: SharedWorld| async move {
+        for at in 0..PRIMARIES {
+            node_with_tree(&world, at).await;
+        }
+        let node = world.node(0).unwrap();
+        let mut repair_bytes = Vec::new();
+        for burst in 0..20 {
+            let pause = tokio::time::sleep(Duration::from_millis(500));
+            join_all((0..1_000).map(|at| put(&node, burst * 1_000 + at))).await;
+            pause.await;
+            repair_bytes.push(node.background_work().repair_bytes);
+        }
+        // The first rounds cannot know that the range is busy.
+        let changes = repair_bytes[5..].windows(2).filter(|it| it[0] != it[1]);
+        assert!((1..=3).contains(&changes.count()), "{repair_bytes:?}");
     });
 }
