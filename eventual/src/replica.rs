@@ -27,6 +27,7 @@ use crate::replica::rows::RowKeys;
 use crate::replica::tree::{HashTree, Sum, hash_of};
 
 mod absorb_queue;
+mod append_buffer;
 mod clock_growth;
 mod dot_counter;
 mod drain;
@@ -45,6 +46,7 @@ pub mod tree;
 mod trim_pause;
 mod visible;
 
+use self::append_buffer::AppendBuffer;
 use self::dot_counter::DotCounter;
 pub(crate) use self::inheritance::InheritedState;
 pub(crate) use self::open::OpenParams;
@@ -114,6 +116,8 @@ pub(crate) struct WriteMetadata {
 pub(crate) struct LocalWrite {
     /// Its dot; the first one if it has several deltas.
     pub(crate) dot: Dot,
+    /// The dots of all its deltas.
+    pub(crate) dots: Dots,
     /// Its encoded deltas.
     pub(crate) deltas: Vec<Bytes>,
     /// It folds earlier increments, so it must be synced before it is replicated, whatever `ack` was
@@ -157,7 +161,9 @@ pub(crate) struct Replica {
     pub(crate) range: RangeId,
     actor: Actor,
     table: RangeTable,
+    /// For reads and purges; entries are written through `appends`.
     log: GroupLog,
+    appends: Arc<AppendBuffer>,
     rows: RowKeys,
     /// The committed state of the range's Raft log; `None` if it has no log.
     committed_state: Option<Arc<dyn CommittedState>>,
@@ -431,7 +437,7 @@ impl Replica {
         if !before.is_stored {
             changes.push(self.put(self.rows.leaf(key), Bytes::new(), index));
         }
-        let known = before.clone().into_stored_record();
+        let known = before.stored_record();
         self.put_expiry(
             key,
             first_expiry(&known),
@@ -503,6 +509,9 @@ impl Replica {
         index: u64,
         changes: &mut Vec<Change>,
     ) {
+        if state.unsettled.is_empty() {
+            return;
+        }
         for key in state.unsettled.due(&state.clock, SETTLE_KEYS_MAX) {
             if except == Some(&key) {
                 continue;
@@ -547,7 +556,7 @@ impl Replica {
         let (done, synced) = SyncHandle::pair();
         // A duplicate has no entry; the callback then waits for everything already queued.
         let entries = self.stage_step(state, step)?;
-        self.log.append(entries, done);
+        self.appends.append(entries, done);
         Ok(synced)
     }
 
@@ -635,7 +644,7 @@ impl Replica {
             }
         }
         // With only duplicates there are no entries; the callback then waits for everything already queued.
-        self.log.append(entries, make_callback(refused));
+        self.appends.append(entries, make_callback(refused));
     }
 
     /// Applies one step.
@@ -673,11 +682,11 @@ impl Replica {
         let (deltas, folds) =
             self.assign_dots(state, |last| plan_deltas(&view, self.actor, last), stamp)?;
         let mut entries = Vec::new();
-        if before.is_seed() && !deltas.is_empty() {
+        let (index, mut changes) = (state.index + 1 + u64::from(before.is_seed()), Vec::new());
+        let after = self.accept(state, key, &before, &deltas, index, &mut changes);
+        if before.is_seed() && after.is_some() {
             self.write_seed(state, key.clone(), &before.record, &mut entries);
         }
-        let (index, mut changes) = (state.index + 1, Vec::new());
-        let after = self.accept(state, key, &before, &deltas, index, &mut changes);
         let encoded: Vec<Bytes> = deltas.iter().map(Delta::encode).collect();
         let step = Step::Accept {
             key: key.clone(),
@@ -685,9 +694,10 @@ impl Replica {
         };
         let (done, synced) = SyncHandle::pair();
         self.write_step(state, &step, changes, &mut entries);
-        self.log.append(entries, done);
+        self.appends.append_deferred(entries, done);
         Ok(LocalWrite {
             dot: self.first_dot(&deltas, state),
+            dots: deltas.iter().map(|delta| delta.dot).collect(),
             deltas: encoded,
             folds,
             state: self.view_of(
@@ -729,6 +739,7 @@ impl Replica {
         hinted_state.join_deltas(&deltas);
         Ok(LocalWrite {
             dot: self.first_dot(&deltas, state),
+            dots: deltas.iter().map(|delta| delta.dot).collect(),
             deltas: encoded.into_iter().map(|(_, delta)| delta).collect(),
             folds,
             state: hinted_state,
@@ -768,7 +779,7 @@ impl Replica {
     /// Waits until all changes so far are on disk.
     pub(crate) fn sync_all(&self) -> SyncHandle {
         let (done, synced) = SyncHandle::pair();
-        self.log.append(Vec::new(), done);
+        self.appends.append(Vec::new(), done);
         synced
     }
 
