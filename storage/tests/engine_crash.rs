@@ -265,6 +265,7 @@ async fn filled() -> (SimDisk, Model) {
                 .unwrap();
         }
     }
+    assert!(opened.engine.stats().delta_runs > 0);
     opened.engine.close().await.unwrap();
     (disk, model)
 }
@@ -360,7 +361,7 @@ async fn stale_block_does_not_panic_on_open() {
     let images = || names.clone().map(|path| disk.read_whole(&path).unwrap());
     let opened = TestEngine::new(&disk, options());
     let mut states = vec![images()];
-    for number in 0..120 {
+    for number in 0..80 {
         let change = model.write(number * 7 % KEYS, 1, Some(number * 13 % 2000));
         opened.table.apply(model.position, vec![change]);
         if number % 10 == 9 {

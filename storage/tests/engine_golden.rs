@@ -65,14 +65,46 @@ fn assert_is_filled(table: &RangeTable) {
     assert_eq!(table.hash().unwrap(), other.hash().unwrap());
 }
 
-#[tokio::test]
-async fn a_file_of_version_1_opens_and_takes_writes() {
+fn disk_with(name: &str) -> SimDisk {
     let disk = SimDisk::new();
     disk.create_dir_all(Path::new(DIR)).unwrap();
-    let file = std::fs::read(golden("engine-v1.redb")).unwrap();
+    let file = std::fs::read(golden(name)).unwrap();
     disk.write_atomically(&Path::new(DIR).join("engine-0.redb"), &file)
         .unwrap();
+    disk
+}
+
+#[tokio::test]
+async fn a_file_with_a_delta_run_opens() {
+    let (engine, table) = open(&disk_with("engine-v2.redb"));
+    assert_eq!(engine.stats().delta_runs, 1);
+    assert_is_filled(&table);
+    engine.close().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_file_of_version_1_takes_delta_runs() {
+    let disk = disk_with("engine-v1.redb");
     let (engine, table) = open(&disk);
+    engine.enable_delta_runs();
+    let mut model = fill(&open(&SimDisk::new()).1);
+    for key in 4..12 {
+        let change = model.write(key, 1, Some(key));
+        table.apply(model.position, vec![change]);
+    }
+    table.flush_all(vec![]).await.unwrap();
+    engine.close().await.unwrap();
+    let (engine, table) = open(&disk);
+    assert_eq!(engine.stats().delta_runs, 1);
+    for key in (0..12).map(|key| model.key(key)) {
+        assert_eq!(table.history(&key, 99).unwrap(), model.history(&key, 99));
+    }
+    engine.close().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_file_of_version_1_opens_and_takes_writes() {
+    let (engine, table) = open(&disk_with("engine-v1.redb"));
     assert_is_filled(&table);
     // Nodes of different versions compare this hash, so it must not change.
     let hash: String = table
@@ -105,17 +137,15 @@ async fn an_export_of_version_1_imports() {
 async fn write_golden_files() {
     let disk = SimDisk::new();
     let (engine, table) = open(&disk);
+    engine.enable_delta_runs();
     fill(&table);
     table
         .flush_all(vec![(bytes("name"), Some(bytes("golden")))])
         .await
         .unwrap();
-    let chunks: Vec<_> = table.export().unwrap().map(Result::unwrap).collect();
-    assert_eq!(chunks.len(), 1);
     engine.close().await.unwrap();
     let file = disk
         .read_whole(&Path::new(DIR).join("engine-0.redb"))
         .unwrap();
-    std::fs::write(golden("engine-v1.redb"), file).unwrap();
-    std::fs::write(golden("engine-export-v1.chunk"), &chunks[0]).unwrap();
+    std::fs::write(golden("engine-v2.redb"), file).unwrap();
 }

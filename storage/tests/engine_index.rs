@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::engine_kit::{DIR, Model, bytes, interval, options};
+use crate::engine_kit::{DIR, Model, bytes, finish_background_work, interval, options};
 use bytes::Bytes;
 use quorate_storage::disk::SimDisk;
 use quorate_storage::disk::sim::SeededRng;
@@ -39,7 +39,9 @@ fn open_engine(disk: &SimDisk) -> Engine {
         collect_records_max: 1,
         ..options()
     };
-    Engine::open(Arc::new(disk.clone()), Path::new(DIR), options).unwrap()
+    let engine = Engine::open(Arc::new(disk.clone()), Path::new(DIR), options).unwrap();
+    engine.enable_delta_runs();
+    engine
 }
 
 async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
@@ -306,6 +308,7 @@ async fn build_resumes_after_a_power_cut() {
         ranges.model.set_history(false);
         (0..600).for_each(|_| ranges.write());
         ranges.flush().await;
+        finish_background_work(&ranges.engine).await;
         ranges.disk.fail_power_after(10 + seed * 12);
         ranges.engine.set_indexes(vec![index()]);
         let progress = |ranges: &Ranges| ranges.engine.index_progress(index().id);

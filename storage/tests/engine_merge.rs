@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-use crate::engine_kit::{Model, TestEngine, bytes, interval, options};
+use crate::engine_kit::{Model, TestEngine, bytes, finish_background_work, interval, options};
 use bytes::Bytes;
 use quorate_storage::disk::SimDisk;
 use quorate_storage::disk::sim::SeededRng;
@@ -174,6 +174,7 @@ async fn crash_leaves_both_parents_or_the_merged_range() {
             tables,
         } = pair(&disk, right, seed).await;
         tables.iter().for_each(RangeTable::prepare_merge);
+        finish_background_work(&opened.engine).await;
         disk.fail_power_after(seed / 2);
         let whole = successor(MERGED, interval());
         // This fails if the power fails before it completes.

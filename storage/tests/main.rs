@@ -1,6 +1,8 @@
 //! This crate's integration tests, in one binary so that they are linked only once.
 
+mod engine_amplification;
 mod engine_crash;
+mod engine_deltas;
 mod engine_golden;
 mod engine_index;
 mod engine_kit;

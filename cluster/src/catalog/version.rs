@@ -55,6 +55,9 @@ pub const EXTERNAL_NAMES_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes can resize the meta range, and know which nodes an upgrade has skipped.
 pub const SCALE_DOWN_VERSION: ClusterVersion = ClusterVersion(9);
 
+/// From this version on no node is rolled back to a binary whose engine lacks delta runs.
+pub const DELTA_RUNS_VERSION: ClusterVersion = ClusterVersion(9);
+
 /// From this version on all nodes support restores.
 pub const RESTORES_VERSION: ClusterVersion = ClusterVersion(6);
 /// From this version on all nodes count the space that transactions have reserved toward a quota.

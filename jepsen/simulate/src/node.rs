@@ -16,7 +16,7 @@ use quorate_proto::v1::{pipeline_request::Request, pipeline_response::Response};
 use quorate_raft::{Environment, RaftNode, RaftNodeOptions};
 use quorate_server::start_gateway;
 use quorate_storage::disk::{Disk, SimDisk};
-use quorate_storage::engine::{Engine, EngineOptions};
+use quorate_storage::engine::{DeltaOptions, Engine, EngineOptions};
 use quorate_storage::log::{LogIdentity, LogOptions, NodeLog};
 use quorate_types::{ClientId, NodeId, Timestamp, chain};
 use tokio::sync::watch;
@@ -145,6 +145,12 @@ impl NodeSettings {
             cache_bytes: 1 << 20,
             memory_bytes_max: self.memory_bytes,
             flush_interval: self.flush_interval,
+            // Replicas then compare both ways to flush.
+            deltas: if id.0.is_multiple_of(2) {
+                DeltaOptions::EAGER
+            } else {
+                DeltaOptions::default()
+            },
             ..EngineOptions::default()
         };
         let engine = Engine::open(disk.clone(), &dir.join("engine"), options);

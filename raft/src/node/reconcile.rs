@@ -11,8 +11,8 @@ use quorate_cluster::catalog::{self, CATALOG_KEY, CatalogError, CatalogView, Key
 use quorate_cluster::moves::MOVES_VERSION;
 use quorate_cluster::transport::NODE;
 use quorate_cluster::version::{
-    CLUSTER_VERSION, ClusterVersion, HISTORY_QUOTAS_VERSION, set_bootstrap_version,
-    too_old_to_join, version_of,
+    CLUSTER_VERSION, ClusterVersion, DELTA_RUNS_VERSION, HISTORY_QUOTAS_VERSION,
+    set_bootstrap_version, too_old_to_join, version_of,
 };
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, Conditional, PrefixLimits, RangeOptions, Write, command};
@@ -441,6 +441,9 @@ impl Inner {
         // Persist first: after a crash, a node must not act on an older catalog than it did before.
         let saved = self.save_catalog_copy(&view).await;
         saved.map_err(StartError::CatalogCopy)?;
+        if view.cluster_version() >= DELTA_RUNS_VERSION {
+            self.engine.enable_delta_runs();
+        }
         let assigned = self.assigned_ranges(&view);
         if view.epoch() > 0 {
             let indexes = view.indexes().map(|(_, index)| index.engine_index.clone());

@@ -6,14 +6,14 @@
 //! being written. Watch subscriptions and the buffer of recent events are outside the engine.
 
 use std::fmt;
-use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_types::Author;
-use redb::{Range, ReadOnlyTable};
+use redb::ReadOnlyTable;
 
 use super::Version;
+use super::delta::{Direction, Rows};
 use super::error::EngineError;
 use super::history::{self, HistoryKey, Lineage, Run, RunReader};
 use super::memtable::{MemTable, Slot, Slots};
@@ -202,12 +202,8 @@ impl Changes {
                 sources.push(Source::Layer(Box::new(layer.range(start, end))));
             }
         }
-        let bounds = (
-            Bound::Included(start.as_ref()),
-            end.map_or(Bound::Unbounded, Bound::Excluded),
-        );
-        let current = self.view.current.range::<&[u8]>(bounds)?;
-        sources.push(Source::Current(Box::new(current)));
+        let current = self.view.rows.range(start, end, Direction::Ascending)?;
+        sources.push(Source::Current(current));
         for run in runs {
             sources.push(Source::Run {
                 reader: RunReader::new(&self.view.history, *run),
@@ -247,7 +243,7 @@ impl Changes {
                 }
             }
         }
-        if let Some(stored) = self.view.current.get(key.as_ref())? {
+        if let Some(stored) = self.view.rows.get(key.as_ref())? {
             let record = record::decode(key, stored.value())?;
             if !filter.push(record.revision, WriteKind::Record(record)) {
                 return Ok(());
@@ -348,7 +344,7 @@ type LayerRows<'a> = Box<dyn Iterator<Item = (&'a Bytes, &'a Slots)> + Send + 'a
 /// Yields sorted keys, each with whether the source has a relevant write of it.
 enum Source<'a> {
     Layer(LayerRows<'a>),
-    Current(Box<Range<'static, &'static [u8], &'static [u8]>>),
+    Current(Rows<'static>),
     Run {
         reader: RunReader<'a, ReadOnlyTable<HistoryKey, &'static [u8]>>,
         start: Bytes,
@@ -363,11 +359,11 @@ impl Source<'_> {
                 .next()
                 .map(|(key, slots)| (key.clone(), slots.newest().revision > above))),
             Self::Current(rows) => {
-                let Some((key, stored)) = rows.next().transpose()? else {
+                let Some(row) = rows.next().transpose()? else {
                     return Ok(None);
                 };
-                let was_written = record::unverified_revision(stored.value()) > above;
-                Ok(Some((Bytes::copy_from_slice(key.value()), was_written)))
+                let was_written = record::unverified_revision(row.record()) > above;
+                Ok(Some((Bytes::copy_from_slice(row.key()), was_written)))
             }
             Self::Run { reader, start, end } => {
                 let found = reader.first_from(start, 0)?.map(|(key, _)| key);

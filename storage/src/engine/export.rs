@@ -10,10 +10,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use redb::Range;
 
+use super::delta::Rows;
 use super::error::EngineError;
 use super::history::{HistoryKey, runs_above, verified_slice};
 use super::record::{self, RangeMeta};
-use super::view::{FileView, MetaKind, Rows};
+use super::view::{FileView, MetaKind};
 use crate::disk::run_blocking;
 
 /// Format version of chunks and items.
@@ -66,10 +67,10 @@ impl ItemCounts {
 }
 
 enum Stage {
-    Current(Rows),
+    Current(Rows<'static>),
     /// History blocks of one owner: an index into the ancestor ranges, or one past the last for the
     /// range itself.
-    History(usize, Range<'static, HistoryKey, &'static [u8]>),
+    History(usize, Box<Range<'static, HistoryKey, &'static [u8]>>),
     End,
 }
 
@@ -162,10 +163,10 @@ impl Export {
         match &mut self.stage {
             Stage::Current(rows) => match rows.next() {
                 Some(row) => {
-                    let (key, stored) = row?;
+                    let row = row?;
                     // Verify the record, so that corruption does not propagate.
-                    record::decode(key.value(), stored.value())?;
-                    self.push_item(ItemKind::Current, key.value(), stored.value());
+                    record::decode(row.key(), row.record())?;
+                    self.push_item(ItemKind::Current, row.key(), row.record());
                     self.counts.current += 1;
                 }
                 None => self.stage = self.history_stage(0)?,
@@ -203,7 +204,8 @@ impl Export {
         let ancestor = self.meta.ancestors.get(owner);
         let range = ancestor.map_or(self.range, |ancestor| ancestor.range);
         let blocks = runs_above(range, self.meta.floor);
-        Ok(Stage::History(owner, self.view.history.range(blocks)?))
+        let blocks = self.view.history.range(blocks)?;
+        Ok(Stage::History(owner, Box::new(blocks)))
     }
 
     fn fill(&mut self) -> Result<(), EngineError> {

@@ -1,6 +1,6 @@
 //! One redb file: opening and creation, the writer lock, and the current view.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::mem::ManuallyDrop;
@@ -10,19 +10,22 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use parking_lot::{Mutex, MutexGuard};
-use redb::{Database, ReadableDatabase, WriteTransaction};
+use redb::{Database, ReadableDatabase, ReadableTable, Table, WriteTransaction};
 
 use super::EngineOptions;
+use super::delta::RunList;
 use super::error::EngineError;
-use super::history::HISTORY;
+use super::flush::Tables;
 use super::pages::{self, PageCounts, Pages};
 use super::range::{FlushJob, Range};
 use super::record;
-use super::view::{CURRENT, FileView, META, MetaKind, meta_key};
+use super::view::{FileView, MetaKind, meta_key};
 use crate::disk::{DirLock, Disk, DiskMutex, Notifier, OpenMode};
 
 /// The reserved range ID under which a file's own records are stored.
 pub(super) const FILE_RECORD_RANGE: u64 = u64::MAX;
+/// Version of the file's own record once the file has had a delta run.
+const DELTA_FILE_VERSION: u8 = 2;
 
 /// A file and the ranges in it.
 pub(super) struct EngineFile {
@@ -66,7 +69,7 @@ impl EngineFile {
         database: Database,
         dir: Arc<dyn DirLock>,
     ) -> Result<Self, EngineError> {
-        let view = Arc::new(FileView::new(&database.begin_read()?)?);
+        let view = Arc::new(FileView::new(&database.begin_read()?, &RunList::default())?);
         let dropping = !view.ranges(MetaKind::Dropping)?.is_empty();
         Ok(Self {
             name,
@@ -155,6 +158,7 @@ impl EngineFile {
             file: self,
             open,
             is_partial: Cell::new(false),
+            runs: RefCell::new(self.view().rows.runs().clone()),
         })
     }
 
@@ -176,6 +180,8 @@ pub(super) struct Writer<'a> {
     /// Set while non-durable steps are committed that must not become durable without the final
     /// one.
     is_partial: Cell<bool>,
+    /// The delta runs that were last seen, so that their filters are read only once.
+    runs: RefCell<RunList>,
 }
 
 impl Drop for Writer<'_> {
@@ -207,6 +213,21 @@ impl Writer<'_> {
     /// recovery after a crash does not read the whole file.
     pub(super) fn begin(&self) -> Result<WriteTransaction, EngineError> {
         begin_durable(self.database())
+    }
+
+    /// The newest committed state.
+    pub(super) fn view(&self) -> Arc<FileView> {
+        self.file.view()
+    }
+
+    /// Opens the tables in one of this writer's transactions.
+    pub(super) fn tables<'t>(
+        &self,
+        transaction: &'t WriteTransaction,
+    ) -> Result<Tables<'t>, EngineError> {
+        let tables = Tables::open(transaction, &self.runs.borrow())?;
+        self.runs.replace(tables.rows.runs().clone());
+        Ok(tables)
     }
 
     /// Makes this writer sync its data in small pieces, so that log syncs, which clients wait for,
@@ -250,7 +271,8 @@ impl Writer<'_> {
     ) -> Result<Arc<FileView>, EngineError> {
         transaction.commit()?;
         self.is_partial.set(false);
-        Ok(Arc::new(FileView::new(&self.database().begin_read()?)?))
+        let snapshot = self.database().begin_read()?;
+        Ok(Arc::new(FileView::new(&snapshot, &self.runs.borrow())?))
     }
 
     /// Publishes a view to all ranges in the file other than `except`.
@@ -373,14 +395,13 @@ impl Opener<'_> {
             .set_cache_size(self.cache_bytes)
             .create_with_backend(pages)?;
         let transaction = begin_durable(&database)?;
-        transaction.open_table(CURRENT)?;
-        transaction.open_table(HISTORY)?;
         let record = FileRecord {
             files: self.files,
             number,
         };
-        transaction
-            .open_table(META)?
+        // Opening the tables creates them.
+        Tables::open(&transaction, &RunList::default())?
+            .meta
             .insert(file_record_key().as_slice(), record.encode().as_slice())?;
         transaction.commit()?;
         database.close()?;
@@ -473,7 +494,7 @@ impl FileRecord {
 
     fn decode(stored: &[u8]) -> Result<Self, EngineError> {
         let name = file_record_key();
-        let bytes = record::decode_checksummed(&name, stored)?;
+        let bytes = record::decode_versioned(&name, DELTA_FILE_VERSION, stored)?;
         let (files, rest) = bytes
             .split_first_chunk()
             .ok_or_else(|| EngineError::corrupt(&name, "too short"))?;
@@ -487,6 +508,21 @@ impl FileRecord {
     }
 }
 
+/// Raises the version of the file's own record. Releases without delta runs then reject the file,
+/// instead of reading outdated rows.
+pub(super) fn require_delta_support(
+    meta: &mut Table<'_, &'static [u8], &'static [u8]>,
+) -> Result<(), EngineError> {
+    let name = file_record_key();
+    let missing = || EngineError::corrupt(&name, "missing file record");
+    let stored = meta.get(name.as_slice())?.ok_or_else(missing)?;
+    let bytes = record::decode_versioned(&name, DELTA_FILE_VERSION, stored.value())?;
+    let raised = record::encode_versioned(&name, DELTA_FILE_VERSION, bytes);
+    drop(stored);
+    meta.insert(name.as_slice(), raised.as_slice())?;
+    Ok(())
+}
+
 fn file_record_key() -> Vec<u8> {
     meta_key(FILE_RECORD_RANGE, MetaKind::File, &[])
 }
@@ -497,6 +533,35 @@ mod tests {
 
     use super::*;
     use crate::disk::SimDisk;
+    use crate::engine::view::META;
+    use crate::engine::{Change, DeltaOptions, Engine, Position};
+
+    #[tokio::test]
+    async fn earlier_releases_accept_a_file_until_its_first_delta_run() {
+        let options = EngineOptions {
+            deltas: DeltaOptions::EAGER,
+            ..EngineOptions::default()
+        };
+        let engine = Engine::open(Arc::new(SimDisk::new()), Path::new("/e"), options).unwrap();
+        let table = engine.open_range(0, Default::default()).unwrap();
+        let flush_and_read_as_version_1 = async |index| {
+            let change = Change::Delete {
+                key: "key".into(),
+                revision: index,
+                author: quorate_types::Author::NONE,
+            };
+            table.apply(Position { term: 1, index }, vec![change]);
+            table.flush_all(Vec::new()).await.unwrap();
+            let (view, name) = (table.engine.file_for(0).view(), file_record_key());
+            let stored = view.meta.get(name.as_slice()).unwrap().unwrap();
+            record::decode_checksummed(&name, stored.value()).map(drop)
+        };
+        flush_and_read_as_version_1(1).await.unwrap();
+        engine.enable_delta_runs();
+        let error = flush_and_read_as_version_1(2).await.unwrap_err();
+        assert!(matches!(error, EngineError::Version { found: 2, .. }));
+        engine.close().await.unwrap();
+    }
 
     /// redb makes non-durable steps durable when it closes a file, which would leave half a flush
     /// on disk under the previous position.

@@ -3,7 +3,7 @@
 //! Each file has one worker. A round takes all frozen data of the file's ranges and writes it in
 //! one transaction, together with the matching positions and metadata. A large flush is split into
 //! steps, none of which is durable without the last. When there is nothing to flush, the worker
-//! garbage-collects in small steps.
+//! garbage-collects in small steps. It also compacts the delta runs that its flushes write.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use std::sync::Arc;
 use quorate_types::Author;
 use redb::{Table, WriteTransaction};
 
+use super::delta::{self, Compactor, RowTables, RunList};
 use super::error::EngineError;
 use super::file::{EngineFile, Writer};
 use super::gc::{self, GcProgress};
@@ -20,13 +21,14 @@ use super::memtable::{MemTable, Slots};
 use super::range::FlushJob;
 use super::record::{self, Ending, Record};
 use super::store::{SharedState, StopMode};
-use super::view::{CURRENT, META, MetaKind, meta_key};
+use super::view::{META, MetaKind, meta_key};
 use crate::disk::{NextStep, Worker};
 
 /// Flushes one file.
 pub(super) struct Flusher {
     pub(super) file: Arc<EngineFile>,
     pub(super) common: Arc<SharedState>,
+    pub(super) compactor: Compactor,
 }
 
 impl Worker for Flusher {
@@ -43,10 +45,13 @@ impl Worker for Flusher {
         if self.common.failed().is_some() {
             return idle;
         }
-        let round = || round(&self.file, &self.common, stop == StopMode::Running);
+        let round = || self.round(stop == StopMode::Running);
         match catch_unwind(AssertUnwindSafe(round)) {
             Ok(Ok(true)) => NextStep::Again,
-            Ok(Ok(false)) => idle,
+            Ok(Ok(false)) => match self.compactor.time_until_idle() {
+                Some(time) if stop == StopMode::Running => NextStep::WaitTimeout(time),
+                _ => idle,
+            },
             Ok(Err(error)) => {
                 self.common.fail(error);
                 idle
@@ -59,18 +64,24 @@ impl Worker for Flusher {
     }
 }
 
-/// Flushes frozen data, or performs one step of maintenance. Returns whether there may be more
-/// work.
-fn round(
-    file: &EngineFile,
-    common: &SharedState,
-    run_maintenance: bool,
-) -> Result<bool, EngineError> {
-    // Run both each round, so that continuous flushes do not starve index builds.
-    if flush(file, common)? | (run_maintenance && index::step(file, common)?) {
-        return Ok(true);
+impl Flusher {
+    /// Flushes frozen data, or performs one step of maintenance. Returns whether there may be more
+    /// work.
+    fn round(&mut self, run_maintenance: bool) -> Result<bool, EngineError> {
+        let (file, common) = (&*self.file, &*self.common);
+        if !run_maintenance {
+            return flush(file, common);
+        }
+        let has_compacted = self.compactor.step(file, &common.options)?;
+        if self.compactor.is_behind() {
+            return Ok(true);
+        }
+        // Run both each round, so that continuous flushes do not starve index builds.
+        if flush(file, common)? | index::step(file, common)? {
+            return Ok(true);
+        }
+        Ok(gc::step(file, common)? || has_compacted)
     }
-    Ok(run_maintenance && gc::step(file, common)?)
 }
 
 /// Flushes all frozen data of the file's ranges. Returns whether there was any.
@@ -104,13 +115,24 @@ impl<'a> Flush<'a> {
         common: &'a SharedState,
     ) -> Result<(WriteTransaction, Flush<'a>), EngineError> {
         let mut transaction = writer.begin()?;
-        for job in jobs {
+        let scattered = delta::select_jobs(&writer.view().rows, jobs, common)?;
+        if !scattered.is_empty() {
+            let memtables = scattered.iter().flat_map(|job| &job.tables);
+            let rows = memtables.flat_map(|table| table.iter());
+            let keys: Vec<&[u8]> = rows.map(|(key, _)| key.as_ref()).collect();
+            let mut tables = writer.tables(&transaction)?;
+            tables.rows.start_run(&mut tables.meta, &keys)?;
+        }
+        let is_scattered = |job: &FlushJob| scattered.iter().any(|it| it.range.id == job.range.id);
+        let others = jobs.iter().filter(|job| !is_scattered(job));
+        let to_run = scattered.iter().map(|job| (*job, Target::DeltaRun));
+        for (job, target) in to_run.chain(others.map(|job| (job, Target::Current))) {
             for table in &job.tables {
-                transaction = flush_table(writer, transaction, job, table, common)?;
+                transaction = flush_table(writer, transaction, job, table, target, common)?;
             }
         }
         let mut collected = Vec::new();
-        let mut tables = Tables::open(&transaction)?;
+        let mut tables = writer.tables(&transaction)?;
         for job in jobs {
             tables.flush_meta(job)?;
             let next = gc::history_step(
@@ -134,11 +156,17 @@ impl<'a> Flush<'a> {
     /// that it released.
     pub(super) fn finish(self, freed: usize) {
         self.collected.iter().for_each(GcProgress::apply);
-        let tables = self.jobs.iter().flat_map(|job| &job.tables);
-        let rows = tables.map(|table| table.len()).sum();
+        let rows = self.jobs.iter().map(FlushJob::rows).sum();
         self.common.flushed(freed, rows);
         self.jobs.iter().for_each(FlushJob::notify_durable);
     }
+}
+
+/// Where a flush stores the newest versions of a memtable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Target {
+    Current,
+    DeltaRun,
 }
 
 /// Writes a memtable in steps. Returns the transaction to continue with.
@@ -147,6 +175,7 @@ fn flush_table(
     mut transaction: WriteTransaction,
     job: &FlushJob,
     table: &MemTable,
+    target: Target,
     common: &SharedState,
 ) -> Result<WriteTransaction, EngineError> {
     let step = common.options.flush_step_rows.max(1);
@@ -159,19 +188,21 @@ fn flush_table(
     let through = ancestors.max().unwrap_or(0).max(table.last_revision());
     let mut rows = table.iter().peekable();
     while rows.peek().is_some() {
-        let mut tables = Tables::open(&transaction)?;
+        let mut tables = writer.tables(&transaction)?;
         let mut row_writer = RowWriter {
-            current: &mut tables.current,
+            rows: &mut tables.rows,
+            target,
             run: RunWriter::new(&mut tables.history, job.range.id, through),
             index: &mut tables.index,
             range: job.range.id,
             floor: job.meta.floor,
             buffer: Vec::new(),
+            appends: Vec::new(),
         };
         for (key, slots) in rows.by_ref().take(step) {
             row_writer.flush_key(key, slots)?;
         }
-        row_writer.run.finish()?;
+        row_writer.finish()?;
         drop(tables);
         if rows.peek().is_some() {
             transaction = writer.commit_step(transaction)?;
@@ -182,7 +213,7 @@ fn flush_table(
 
 /// The tables of a file, open for writing.
 pub(super) struct Tables<'a> {
-    pub(super) current: Table<'a, &'static [u8], &'static [u8]>,
+    pub(super) rows: RowTables<'a>,
     pub(super) history: Table<'a, HistoryKey, &'static [u8]>,
     pub(super) meta: Table<'a, &'static [u8], &'static [u8]>,
     /// Must be notified of every change to rows or history.
@@ -190,10 +221,14 @@ pub(super) struct Tables<'a> {
 }
 
 impl<'a> Tables<'a> {
-    pub(super) fn open(transaction: &'a WriteTransaction) -> Result<Self, EngineError> {
+    /// `known` is an earlier list of the file's delta runs, whose filters are reused.
+    pub(super) fn open(
+        transaction: &'a WriteTransaction,
+        known: &RunList,
+    ) -> Result<Self, EngineError> {
         let meta = transaction.open_table(META)?;
         Ok(Self {
-            current: transaction.open_table(CURRENT)?,
+            rows: RowTables::open(transaction, &meta, known)?,
             history: transaction.open_table(HISTORY)?,
             index: Entries::open(transaction, &meta)?,
             meta,
@@ -222,26 +257,44 @@ impl<'a> Tables<'a> {
 
 /// The destination tables for one memtable's keys.
 struct RowWriter<'f, 't> {
-    current: &'f mut Table<'t, &'static [u8], &'static [u8]>,
+    rows: &'f mut RowTables<'t>,
+    target: Target,
     run: RunWriter<'f, 't>,
     index: &'f mut Entries<'t>,
     range: u64,
     floor: u64,
     buffer: Vec<u8>,
+    /// Keys and records for the delta run. They are written after the step's lookups, because each
+    /// cache miss makes redb write out a dirty page, which would be the run's unfinished leaf.
+    appends: Vec<(&'f [u8], Vec<u8>)>,
 }
 
-impl RowWriter<'_, '_> {
+impl<'f> RowWriter<'f, '_> {
+    /// Writes the buffered rows and history.
+    fn finish(self) -> Result<(), EngineError> {
+        for (key, record) in &self.appends {
+            self.rows.append(key, record)?;
+        }
+        self.run.finish()
+    }
+
     /// Stores the newest version as current, and moves older versions to history if they were
     /// superseded above the floor.
-    fn flush_key(&mut self, key: &[u8], slots: &Slots) -> Result<(), EngineError> {
+    fn flush_key(&mut self, key: &'f [u8], slots: &Slots) -> Result<(), EngineError> {
         let old = match &slots.newest().version() {
             Some(version) => {
                 to_record(version, slots.newest().author).encode(key, &mut self.buffer);
-                self.current.insert(key, self.buffer.as_slice())?
+                let is_small = key.len() + self.buffer.len() <= delta::DELTA_ROW_BYTES_MAX;
+                if self.target == Target::DeltaRun && is_small {
+                    self.appends.push((key, self.buffer.clone()));
+                    self.rows.get(key)?.map(delta::ReplacedRecord::Borrowed)
+                } else {
+                    self.rows.insert(key, &self.buffer)?
+                }
             }
-            None => self.current.remove(key)?,
+            None => self.rows.remove(key)?,
         };
-        let stored = (key, old.as_ref().map(redb::AccessGuard::value));
+        let stored = (key, old.as_ref().map(delta::ReplacedRecord::value));
         self.index
             .update_on_flush(stored, slots, (self.range, self.floor))?;
         let slots = slots.as_slice();

@@ -122,7 +122,7 @@ fn collect_range(
     };
     let transaction = writer.begin()?;
     let limit = common.options.history_blocks_max();
-    let collected = history_step(&mut Tables::open(&transaction)?, range, meta.floor, limit)?;
+    let collected = history_step(&mut writer.tables(&transaction)?, range, meta.floor, limit)?;
     if collected.blocks == 0 {
         transaction.abort()?;
     } else {
@@ -141,7 +141,7 @@ pub(super) fn mark_dropped(file: &EngineFile, id: u64) -> Result<Option<Arc<Rang
     if let Some(meta) = meta {
         let transaction = writer.begin()?;
         {
-            let mut tables = Tables::open(&transaction)?;
+            let mut tables = writer.tables(&transaction)?;
             remove_meta(&mut tables, id)?;
             let name = meta_key(id, MetaKind::Dropping, &[]);
             tables
@@ -219,7 +219,7 @@ fn drop_batch(
 ) -> Result<(), EngineError> {
     let transaction = writer.begin()?;
     {
-        let mut tables = Tables::open(&transaction)?;
+        let mut tables = writer.tables(&transaction)?;
         let limit = options.collect_records_max;
         // The rows of an ended range belong to its successors.
         let mut done =
@@ -243,15 +243,12 @@ fn remove_current(
     limit: usize,
 ) -> Result<usize, EngineError> {
     let mut to_remove = Vec::new();
-    for found in tables.current.range(start.as_ref()..)?.take(limit) {
-        let (key, _) = found?;
-        if !end.is_empty() && key.value() >= end.as_ref() {
-            break;
-        }
-        to_remove.push(Bytes::copy_from_slice(key.value()));
+    let end = (!end.is_empty()).then_some(end.as_ref());
+    for row in tables.rows.range(start, end)?.take(limit) {
+        to_remove.push(Bytes::copy_from_slice(row?.key()));
     }
     for key in &to_remove {
-        if let Some(stored) = tables.current.remove(key.as_ref())? {
+        if let Some(stored) = tables.rows.remove(key.as_ref())? {
             tables.index.remove_row(key, stored.value())?;
         }
     }
@@ -271,12 +268,7 @@ pub(super) fn remove_all(
     }
     let (start, end) = interval;
     let upper_bound = (!end.is_empty()).then_some(end.as_ref());
-    match upper_bound {
-        Some(end) => tables
-            .current
-            .retain_in(start.as_ref()..end, |_, _| false)?,
-        None => tables.current.retain_in(start.as_ref().., |_, _| false)?,
-    }
+    tables.rows.remove_range(start, upper_bound)?;
     let all = runs_through(id, u64::MAX);
     tables.history.retain_in(all, |_, _| false)?;
     Ok(())

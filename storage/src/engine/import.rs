@@ -39,7 +39,7 @@ pub(super) fn run(
     writer.enable_incremental_sync();
     let transaction = writer.begin()?;
     {
-        let mut tables = Tables::open(&transaction)?;
+        let mut tables = writer.tables(&transaction)?;
         gc::remove_all(&mut tables, range.id, &range.interval)?;
         gc::remove_meta(&mut tables, range.id)?;
         let mut importer = Importer {
@@ -96,7 +96,7 @@ impl Importer<'_> {
             kind if kind == ItemKind::Current as u8 => {
                 self.check_key(key)?;
                 record::decode(key, value)?;
-                tables.current.insert(key, value)?;
+                tables.rows.insert(key, value)?;
                 tables.index.add_row(key, value)?;
                 self.counts.current += 1;
             }

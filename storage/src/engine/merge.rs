@@ -107,7 +107,7 @@ fn merge(
     };
     let transaction = writer.begin()?;
     {
-        let mut tables = Tables::open(&transaction)?;
+        let mut tables = writer.tables(&transaction)?;
         if in_other_file {
             copy_rows(&right_view, right, &mut tables)?;
         }
@@ -197,11 +197,11 @@ fn merge_ancestors(left: Vec<Ancestor>, right: Vec<Ancestor>, floor: u64) -> Vec
 /// Copies a range's rows from another file.
 fn copy_rows(from: &FileView, range: &Range, tables: &mut Tables<'_>) -> Result<(), EngineError> {
     for row in from.rows_in(&range.interval)? {
-        let (key, stored) = row?;
+        let row = row?;
         // Verify the record, so that corruption does not propagate.
-        record::decode(key.value(), stored.value())?;
-        tables.current.insert(key.value(), stored.value())?;
-        tables.index.add_row(key.value(), stored.value())?;
+        record::decode(row.key(), row.record())?;
+        tables.rows.insert(row.key(), row.record())?;
+        tables.index.add_row(row.key(), row.record())?;
     }
     Ok(())
 }

@@ -9,12 +9,14 @@
 //! - `view` is a read snapshot of a file, and `history` stores superseded versions in it.
 //! - `scan` merges all of these, and `changes` lists the writes after a revision.
 //! - `flush` writes memtables to a file, and `gc` removes obsolete data.
+//! - `delta` stores the live rows, and buffers random writes in sorted runs.
 //! - `split` and `merge` split and merge ranges, and `split_point` finds a range's size and midpoint.
 //! - `index` implements secondary indexes.
 //! - `export` and `import` transfer a range to another node.
 //! - `pages` is the checksummed block layer under redb.
 
 mod changes;
+mod delta;
 mod error;
 mod export;
 mod file;
@@ -43,6 +45,7 @@ use bytes::Bytes;
 use quorate_types::Author;
 
 pub use changes::{Changes, KeyWrite};
+pub use delta::DeltaOptions;
 pub use error::EngineError;
 pub use export::Export;
 pub use hash::StateHash;
@@ -137,6 +140,8 @@ pub struct EngineOptions {
     /// Maximum records that garbage collection removes in one write transaction. History is removed
     /// in blocks of many records, so its limit is a sixteenth as many blocks.
     pub collect_records_max: usize,
+    /// Settings of delta runs; see [`Engine::enable_delta_runs`].
+    pub deltas: DeltaOptions,
 }
 
 /// The number of records that one history block counts as in step limits.
@@ -158,6 +163,7 @@ impl Default for EngineOptions {
             flush_interval: Duration::from_secs(5),
             flush_step_rows: 2048,
             collect_records_max: 4096,
+            deltas: DeltaOptions::default(),
         }
     }
 }

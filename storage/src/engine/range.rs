@@ -38,6 +38,8 @@ pub(super) struct Range {
     pub(super) collected: AtomicU64,
     /// Bytes of memory that flushes have freed since the range was opened.
     pub(super) flushed_bytes: AtomicU64,
+    /// Pages that scans have read since the last flush.
+    pub(super) scans: AtomicUsize,
 }
 
 #[derive(Debug)]
@@ -90,6 +92,11 @@ pub(super) struct FlushJob {
 }
 
 impl FlushJob {
+    /// The number of rows in all memtables.
+    pub(super) fn rows(&self) -> usize {
+        self.tables.iter().map(|table| table.len()).sum()
+    }
+
     /// Notifies waiters that the flush is done.
     pub(super) fn notify_durable(&self) {
         self.range.durable.send_replace(self.meta.position);
@@ -217,6 +224,7 @@ impl Range {
             unfrozen_bytes: AtomicUsize::new(0),
             collected: AtomicU64::new(0),
             flushed_bytes: AtomicU64::new(0),
+            scans: AtomicUsize::new(0),
         }
     }
 

@@ -284,8 +284,13 @@ impl RangeMeta {
 
 /// Adds a version byte and a checksum to a metadata value.
 pub(super) fn encode_checksummed(key: &[u8], bytes: &[u8]) -> Vec<u8> {
+    encode_versioned(key, RECORD_VERSION, bytes)
+}
+
+/// As [`encode_checksummed`], for a value that has several versions.
+pub(super) fn encode_versioned(key: &[u8], version: u8, bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes.len() + 5);
-    out.push(RECORD_VERSION);
+    out.push(version);
     out.extend_from_slice(bytes);
     let sum = checksum(key, &out);
     out.extend(sum);
@@ -297,12 +302,27 @@ pub(super) fn decode_checksummed<'a>(
     key: &[u8],
     stored: &'a [u8],
 ) -> Result<&'a [u8], EngineError> {
+    decode_versioned(key, RECORD_VERSION, stored)
+}
+
+/// As [`decode_checksummed`], but accepts all versions up to `version_max`.
+pub(super) fn decode_versioned<'a>(
+    key: &[u8],
+    version_max: u8,
+    stored: &'a [u8],
+) -> Result<&'a [u8], EngineError> {
     let mut fields = FieldReader {
         key,
         rest: verify_checksum(key, stored)?,
     };
     let [version] = fields.array()?;
-    expect_version("a metadata record", version)?;
+    if !(RECORD_VERSION..=version_max).contains(&version) {
+        return Err(EngineError::Version {
+            what: "a metadata record",
+            found: version.into(),
+            known: version_max.into(),
+        });
+    }
     Ok(fields.rest)
 }
 

@@ -3,13 +3,13 @@
 //! A [`Snapshot`] is taken under the range's lock and references all parts of its state. The merge
 //! then runs without locks, so a scan that waits for the disk does not block writers.
 
-use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use redb::{Range, ReadOnlyTable};
+use redb::ReadOnlyTable;
 
 use super::Version;
+use super::delta::{Direction, Rows};
 use super::error::EngineError;
 use super::history::{self, HistoryKey, Lineage, Run, RunReader};
 use super::memtable::{MemTable, Slots};
@@ -77,7 +77,6 @@ enum KeyLookup {
 }
 
 type Row = (Bytes, KeyLookup);
-type CurrentRows = Range<'static, &'static [u8], &'static [u8]>;
 
 /// A scan's bounds and options, clipped to its range.
 #[derive(Clone, Debug)]
@@ -268,11 +267,13 @@ impl<'a> Merge<'a> {
                     .map(|layer| Source::Layer(spec.memtable_rows(layer))),
             );
             let end = spec.end.as_deref();
-            let current = view.current.range::<&[u8]>((
-                Bound::Included(spec.start.as_ref()),
-                end.map_or(Bound::Unbounded, Bound::Excluded),
-            ))?;
-            sources.push(Source::Current(Box::new(current)));
+            let direction = if spec.reverse {
+                Direction::Descending
+            } else {
+                Direction::Ascending
+            };
+            let current = view.rows.range(&spec.start, end, direction)?;
+            sources.push(Source::Current(current));
             for run in spec
                 .at
                 .map_or(Ok(Vec::new()), |at| view.runs_above(&spec.lineage, at))?
@@ -327,7 +328,7 @@ impl<'a> Merge<'a> {
 enum Source<'a> {
     Copied(std::vec::IntoIter<Row>),
     Layer(Box<dyn Iterator<Item = (&'a Bytes, &'a Slots)> + 'a>),
-    Current(Box<CurrentRows>),
+    Current(Rows<'static>),
     Run(RunRows<'a>),
 }
 
@@ -344,18 +345,12 @@ impl Source<'_> {
     }
 }
 
-fn next_current(rows: &mut CurrentRows, spec: &ScanSpec) -> Result<Option<Row>, EngineError> {
-    let next = if spec.reverse {
-        rows.next_back()
-    } else {
-        rows.next()
-    };
-    let Some(next) = next else {
+fn next_current(rows: &mut Rows<'_>, spec: &ScanSpec) -> Result<Option<Row>, EngineError> {
+    let Some(row) = rows.next().transpose()? else {
         return Ok(None);
     };
-    let (key, stored) = next?;
-    let key = Bytes::copy_from_slice(key.value());
-    let record = record::decode(&key, stored.value())?;
+    let key = Bytes::copy_from_slice(row.key());
+    let record = record::decode(&key, row.record())?;
     let lookup = match spec.at {
         Some(at) if record.revision > at => KeyLookup::NotVisible,
         _ if spec.keys_only => KeyLookup::Value(record.version_without_value()),

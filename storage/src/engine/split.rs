@@ -81,7 +81,12 @@ fn end(engine: &Inner, range: &Arc<Range>, successors: &[Successor]) -> Result<(
     }
     drop(state);
     let (transaction, flush) = Flush::write(&writer, job.as_slice(), &engine.common)?;
-    create_successors(&mut Tables::open(&transaction)?, range.id, meta, successors)?;
+    create_successors(
+        &mut writer.tables(&transaction)?,
+        range.id,
+        meta,
+        successors,
+    )?;
     let view = writer.commit_unpublished(transaction)?;
     range.state.write().end();
     let freed = writer.publish(&view, job.as_slice(), None);
@@ -89,6 +94,8 @@ fn end(engine: &Inner, range: &Arc<Range>, successors: &[Successor]) -> Result<(
         engine.set_file(successor.range, &file);
     }
     flush.finish(freed);
+    // The flush may have written a delta run, which the flusher must compact.
+    file.notifier.notify();
     Ok(())
 }
 

@@ -79,8 +79,8 @@ fn find_split_point(view: &FileView, interval: &(Bytes, Bytes)) -> Result<SplitP
         bytes: 0,
     };
     for row in view.rows_in(interval)? {
-        let (key, stored) = row?;
-        sampler.observe(key.value(), stored.value().len());
+        let row = row?;
+        sampler.observe(row.key(), row.record().len());
     }
     let half = sampler.bytes / 2;
     let nearest = sampler

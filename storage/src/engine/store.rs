@@ -12,6 +12,7 @@ use quorate_types::query::Index;
 use redb::ReadableTableMetadata;
 use tokio::sync::watch;
 
+use super::delta::Compactor;
 use super::error::EngineError;
 use super::file::{self, EngineFile};
 use super::flush::Flusher;
@@ -44,6 +45,8 @@ pub(super) struct SharedState {
     pub(super) pressure_signalled: AtomicBool,
     /// The desired indexes; `None` until the caller has set them.
     pub(super) indexes: Mutex<Option<Vec<Index>>>,
+    /// See [`Engine::enable_delta_runs`].
+    pub(super) delta_runs_enabled: AtomicBool,
     memory_bytes: AtomicUsize,
     flushes: AtomicU64,
     flushed_rows: AtomicU64,
@@ -61,6 +64,7 @@ impl SharedState {
             ticking: AtomicBool::new(false),
             pressure_signalled: AtomicBool::new(false),
             indexes: Mutex::default(),
+            delta_runs_enabled: AtomicBool::new(false),
             memory_bytes: AtomicUsize::new(0),
             flushes: AtomicU64::new(0),
             flushed_rows: AtomicU64::new(0),
@@ -284,6 +288,8 @@ pub struct EngineStats {
     pub syncs: u64,
     /// Number of open ranges.
     pub ranges: usize,
+    /// Number of delta runs that await compaction.
+    pub delta_runs: usize,
 }
 
 /// Superseded versions in the engine's files.
@@ -352,6 +358,7 @@ impl Engine {
         for (number, file) in files.iter().enumerate() {
             let flusher = Flusher {
                 file: file.clone(),
+                compactor: Compactor::default(),
                 common: common.clone(),
             };
             let name = format!("engine-{number}");
@@ -514,6 +521,7 @@ impl Engine {
                 .map(|counts| counts.syncs.load(Ordering::Relaxed))
                 .sum(),
             ranges: self.inner.range_count(),
+            delta_runs: files.iter().map(|file| file.view().rows.runs().len()).sum(),
         }
     }
 

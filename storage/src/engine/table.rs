@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use parking_lot::RwLockReadGuard;
@@ -372,6 +373,7 @@ impl RangeTable {
         let state = self.state()?;
         let spec = ScanSpec::new(state.lineage(self.range.id), &self.range.interval, request);
         check_floor(&state, request.at)?;
+        self.range.scans.fetch_add(1, Ordering::Relaxed);
         let layers = state.tables_newest_first();
         let view = state.view.clone();
         let snapshot = Snapshot::take(&spec, request.rows_max, &state.active, layers, view);

@@ -6,23 +6,16 @@
 //! dropped, immediately afterwards. A long-lived holder, such as an export or a hash, prevents
 //! reuse of the pages freed in the meantime.
 
-use std::ops::Bound;
-
 use bytes::Bytes;
-use redb::{
-    Range, ReadOnlyTable, ReadTransaction, ReadableTableMetadata, TableDefinition, TableError,
-};
+use redb::{ReadOnlyTable, ReadTransaction, ReadableTableMetadata, TableDefinition, TableError};
 
+use super::delta::{Direction, RowSnapshot, Rows, RunList};
 use super::error::EngineError;
 use super::history::{self, HISTORY, HistoryKey, Lineage, Run, RunReader};
 use super::index::{self, ENTRIES, EntryKey, Indexes};
 use super::record::{self, RangeMeta};
 use super::{HistoryEntry, Version};
 
-/// The newest live version of every key.
-pub(super) const CURRENT: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("current");
-/// Rows of [`CURRENT`].
-pub(super) type Rows = Range<'static, &'static [u8], &'static [u8]>;
 /// Metadata of the ranges and of the file.
 pub(super) const META: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("meta");
 
@@ -49,11 +42,15 @@ pub(super) enum MetaKind {
     File = 3,
     /// The definition of an index. Also stored under the reserved range ID.
     Index = 4,
+    /// The list of the file's delta runs. Also stored under the reserved range ID.
+    DeltaList = 5,
+    /// The key bounds and filter of a delta run. Also stored under the reserved range ID.
+    DeltaRun = 6,
 }
 
 /// The tables of a file as of one commit.
 pub(super) struct FileView {
-    pub(super) current: ReadOnlyTable<&'static [u8], &'static [u8]>,
+    pub(super) rows: RowSnapshot,
     pub(super) history: ReadOnlyTable<HistoryKey, &'static [u8]>,
     pub(super) meta: ReadOnlyTable<&'static [u8], &'static [u8]>,
     pub(super) indexes: Indexes,
@@ -70,7 +67,8 @@ impl std::fmt::Debug for FileView {
 }
 
 impl FileView {
-    pub(super) fn new(transaction: &ReadTransaction) -> Result<Self, EngineError> {
+    /// `known` is an earlier list of the file's delta runs, whose filters are reused.
+    pub(super) fn new(transaction: &ReadTransaction, known: &RunList) -> Result<Self, EngineError> {
         let history = transaction.open_table(HISTORY)?;
         let meta = transaction.open_table(META)?;
         let indexes = index::read_all(&meta)?;
@@ -81,7 +79,7 @@ impl FileView {
         Ok(Self {
             indexes,
             entries,
-            current: transaction.open_table(CURRENT)?,
+            rows: RowSnapshot::open(transaction, &meta, known)?,
             has_history: !history.is_empty()?,
             history,
             meta,
@@ -89,19 +87,17 @@ impl FileView {
     }
 
     /// The rows of all keys of an interval, in order.
-    pub(super) fn rows_in(&self, (start, end): &(Bytes, Bytes)) -> Result<Rows, EngineError> {
-        let end = if end.is_empty() {
-            Bound::Unbounded
-        } else {
-            Bound::Excluded(end.as_ref())
-        };
-        let rows = (Bound::Included(start.as_ref()), end);
-        Ok(self.current.range::<&[u8]>(rows)?)
+    pub(super) fn rows_in(
+        &self,
+        (start, end): &(Bytes, Bytes),
+    ) -> Result<Rows<'static>, EngineError> {
+        let end = (!end.is_empty()).then_some(end.as_ref());
+        self.rows.range(start, end, Direction::Ascending)
     }
 
     /// The newest version of `key`.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Version>, EngineError> {
-        let Some(stored) = self.current.get(key)? else {
+        let Some(stored) = self.rows.get(key)? else {
             return Ok(None);
         };
         Ok(Some(record::decode(key, stored.value())?.version()))
@@ -114,7 +110,7 @@ impl FileView {
         key: &[u8],
         at: u64,
     ) -> Result<Option<Version>, EngineError> {
-        if let Some(stored) = self.current.get(key)? {
+        if let Some(stored) = self.rows.get(key)? {
             let record = record::decode(key, stored.value())?;
             if record.revision <= at {
                 return Ok(Some(record.version()));
@@ -175,7 +171,7 @@ impl FileView {
         bytes_max: usize,
         out: &mut Vec<HistoryEntry>,
     ) -> Result<(), EngineError> {
-        if let Some(stored) = self.current.get(key)? {
+        if let Some(stored) = self.rows.get(key)? {
             let record = record::decode(key, stored.value())?;
             out.push(HistoryEntry {
                 revision: record.revision,

@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_storage::disk::SimDisk;
 use quorate_storage::engine::{
-    Change, Engine, EngineError, EngineOptions, HistoryEntry, Position, RangeTable, ScanRequest,
-    Version,
+    Change, DeltaOptions, Engine, EngineError, EngineOptions, HistoryEntry, Position, RangeTable,
+    ScanRequest, Version,
 };
 use quorate_types::Author;
 
@@ -37,7 +37,22 @@ pub fn options() -> EngineOptions {
         flush_interval: Duration::from_secs(3600),
         flush_step_rows: 7,
         collect_records_max: 16,
+        // Flushes of both kinds: to a delta run, and in place.
+        deltas: DeltaOptions {
+            run_rows_min: 4,
+            ..DeltaOptions::EAGER
+        },
         ..EngineOptions::default()
+    }
+}
+
+/// Lets the workers of an engine on a simulated disk run until they stop writing.
+pub async fn finish_background_work(engine: &Engine) {
+    let mut syncs = None;
+    while syncs.replace(engine.stats().syncs) != syncs {
+        for _ in 0..3 {
+            tokio::task::yield_now().await;
+        }
     }
 }
 
@@ -55,6 +70,7 @@ impl TestEngine {
 
     pub fn try_new(disk: &SimDisk, options: EngineOptions) -> Result<Self, EngineError> {
         let engine = Engine::open(Arc::new(disk.clone()), Path::new(DIR), options)?;
+        engine.enable_delta_runs();
         let table = engine.open_range(RANGE, interval())?;
         let below = engine.open_range(BELOW, (bytes("a"), bytes("k")))?;
         let above = engine.open_range(ABOVE, (bytes("l"), Bytes::new()))?;

@@ -11,6 +11,7 @@ use redb::{ReadableTable, Table};
 use super::entries::{add_block, stored_row_terms};
 use super::{EntryKey, LIVE, Phase, StoredIndex};
 use crate::engine::EngineOptions;
+use crate::engine::delta::RowTables;
 use crate::engine::error::EngineError;
 use crate::engine::file::EngineFile;
 use crate::engine::flush::Tables;
@@ -87,7 +88,7 @@ pub(in crate::engine) fn step(
     let writer = file.writer()?;
     let transaction = writer.begin()?;
     {
-        let mut tables = Tables::open(&transaction)?;
+        let mut tables = writer.tables(&transaction)?;
         let name = state.name();
         if is_persisted && advance(&mut tables, &mut state, &common.options)? {
             tables.meta.remove(name.as_slice())?;
@@ -163,7 +164,7 @@ fn advance(
         }
         Phase::Rows(from) => {
             let mut entries = Vec::new();
-            let next = read_rows(&tables.current, state, (&from, rows_max), &mut entries)?;
+            let next = read_rows(&tables.rows, state, (&from, rows_max), &mut entries)?;
             state.phase = next.map_or(Phase::Built, Phase::Rows);
             entries.sort_unstable();
             for (term, key) in entries {
@@ -178,7 +179,7 @@ fn advance(
 
 /// Collects the terms and keys of a batch of rows. Returns the key to resume from, if any.
 fn read_rows(
-    current: &Table<'_, &'static [u8], &'static [u8]>,
+    current: &RowTables<'_>,
     state: &mut StoredIndex,
     (from, rows_max): (&Bytes, usize),
     entries: &mut Vec<(Bytes, Bytes)>,
@@ -186,9 +187,9 @@ fn read_rows(
     let (mut rows, mut bytes) = (0, 0);
     let intervals = state.index.row_intervals();
     for interval in intervals.iter().filter(|interval| *from < interval.end) {
-        for found in current.range(&from.max(&interval.start)[..]..&interval.end[..])? {
-            let (key, stored) = found?;
-            let (key, stored) = (key.value(), stored.value());
+        for row in current.range(from.max(&interval.start), Some(&interval.end))? {
+            let row = row?;
+            let (key, stored) = (row.key(), row.record());
             if rows == rows_max || bytes >= STEP_MAX_BYTES {
                 return Ok(Some(Bytes::copy_from_slice(key)));
             }

@@ -1,0 +1,106 @@
+//! Round-robin compaction of delta runs into the `current` table.
+//!
+//! A cursor passes over the keys repeatedly, and takes their rows from all runs at once, so a leaf
+//! is rewritten once per pass instead of once per flush. Each step is one transaction that does not
+//! change the result of any read. The cursor therefore need not survive a restart.
+
+use std::time::Duration;
+
+use redb::ReadableTableMetadata;
+use tokio::time::Instant;
+
+use super::DeltaOptions;
+use super::rows::RowSnapshot;
+use crate::engine::EngineOptions;
+use crate::engine::error::EngineError;
+use crate::engine::file::EngineFile;
+
+/// A step moves this many times the rows of a garbage collection step. Steps are large because
+/// each one rewrites a few pages of every run.
+const STEP_ROWS_FACTOR: usize = 8;
+/// After this many flush intervals without a new run, all runs are compacted to speed up reads.
+const IDLE_FLUSH_INTERVALS: u32 = 2;
+
+/// The compaction state of one file.
+#[derive(Debug, Default)]
+pub(in crate::engine) struct Compactor {
+    /// The key at which the next step starts.
+    cursor: Vec<u8>,
+    /// The number of runs that the file had ever had at the last step.
+    runs_created: u64,
+    /// Rows to move before the next flush.
+    debt_rows: u64,
+    /// When the file counts as idle. `None` if it has no runs.
+    idle_at: Option<Instant>,
+}
+
+impl Compactor {
+    /// Whether compaction must continue before the next flush, to keep up with new runs.
+    pub(in crate::engine) fn is_behind(&self) -> bool {
+        self.debt_rows > 0
+    }
+
+    /// The time until the remaining runs are due, or `None` if there are none.
+    pub(in crate::engine) fn time_until_idle(&self) -> Option<Duration> {
+        Some(self.idle_at?.saturating_duration_since(Instant::now()))
+    }
+
+    /// Performs one step if one is due. Returns whether it did.
+    pub(in crate::engine) fn step(
+        &mut self,
+        file: &EngineFile,
+        options: &EngineOptions,
+    ) -> Result<bool, EngineError> {
+        self.schedule(&file.view().rows, options)?;
+        let step_rows = options.collect_records_max.max(1) * STEP_ROWS_FACTOR;
+        let keys_max = if self.is_behind() {
+            self.debt_rows.min(step_rows as u64) as usize
+        } else if self.time_until_idle() == Some(Duration::ZERO) {
+            step_rows
+        } else {
+            return Ok(false);
+        };
+        let writer = file.writer()?;
+        let transaction = writer.begin()?;
+        let mut tables = writer.tables(&transaction)?;
+        let rows_before = tables.rows.delta_rows()?;
+        let next = tables
+            .rows
+            .compact(&mut tables.meta, &self.cursor, keys_max)?;
+        let moved = rows_before - tables.rows.delta_rows()?;
+        drop(tables);
+        writer.commit(transaction, &[])?;
+        self.cursor = next.unwrap_or_default();
+        self.debt_rows = self.debt_rows.saturating_sub(moved);
+        Ok(true)
+    }
+
+    /// Accounts for the runs that were added or emptied since the last step.
+    fn schedule(&mut self, rows: &RowSnapshot, options: &EngineOptions) -> Result<(), EngineError> {
+        if rows.runs().is_empty() {
+            *self = Self::default();
+        } else if rows.runs().created() != self.runs_created {
+            self.runs_created = rows.runs().created();
+            self.idle_at = Some(Instant::now() + options.flush_interval * IDLE_FLUSH_INTERVALS);
+            self.debt_rows = debt_for_new_run(rows, &options.deltas)?;
+        }
+        Ok(())
+    }
+}
+
+/// The number of rows to move after a flush has added a run.
+fn debt_for_new_run(rows: &RowSnapshot, options: &DeltaOptions) -> Result<u64, EngineError> {
+    let delta_rows = rows.delta_rows()?;
+    // The average run is half compacted, so one pass moves twice the rows that the runs hold.
+    let steady = 2 * delta_rows / options.runs_per_pass.max(1) as u64;
+    // A moved row may also add to `current`, so half of the excess is a stable correction.
+    let rows_max = rows.current.len()?.saturating_mul(options.rows_percent_max) / 100;
+    let excess = delta_rows.saturating_sub(rows_max) / 2;
+    // Flushes wait for the debt, so limit it to two average runs at their original size.
+    let limit = 4 * delta_rows / rows.runs().len() as u64;
+    // With skewed keys, a pass can take more runs than planned.
+    if rows.runs().len() > options.runs_per_pass.midpoint(options.runs_max()) {
+        return Ok(limit);
+    }
+    Ok(steady.max(excess).min(limit))
+}

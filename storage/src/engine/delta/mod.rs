@@ -1,0 +1,26 @@
+//! Delta runs: sorted runs of recent rows, which keep random writes from rewriting one B-tree leaf
+//! per row.
+//!
+//! This is level 0 of an LSM tree, stored in the same redb file and transactions as the `current`
+//! table below it. A key's row is in the newest run that has the key, or else in `current`. Unlike
+//! in an LSM tree, there are no tombstones: a delete, or a write to `current`, removes the key from
+//! all runs. Runs belong to the file, so splits and merges of ranges do not affect them.
+//!
+//! - `runs` lists a file's runs, and `filter` is the Bloom filter of each.
+//! - `rows` reads and writes the runs and `current` as one table, and `iterator` merges them.
+//! - `policy` decides which memtables go to a run.
+//! - `compaction` moves rows from the runs to `current`.
+
+mod compaction;
+mod filter;
+mod iterator;
+mod policy;
+mod rows;
+mod runs;
+
+pub(super) use compaction::Compactor;
+pub(super) use iterator::{Direction, Rows};
+pub use policy::DeltaOptions;
+pub(super) use policy::select_jobs;
+pub(super) use rows::{DELTA_ROW_BYTES_MAX, ReplacedRecord, RowSnapshot, RowTables};
+pub(super) use runs::RunList;

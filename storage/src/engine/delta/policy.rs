@@ -1,0 +1,136 @@
+//! Decides which memtables a flush writes to a delta run instead of the `current` table.
+//!
+//! A run makes writes cheaper and scans more expensive. It is used only for many small rows whose
+//! keys are far apart, in ranges that are rarely scanned.
+
+use std::sync::atomic::Ordering;
+
+use redb::ReadableTableMetadata;
+
+use super::rows::RowSnapshot;
+use crate::engine::error::EngineError;
+use crate::engine::pages::BLOCK_BYTES;
+use crate::engine::range::FlushJob;
+use crate::engine::store::{Engine, SharedState};
+
+/// Pairs of adjacent keys that are sampled per memtable.
+const SAMPLES: usize = 32;
+/// Minimum distance between samples, in keys, which bounds their cost for small memtables.
+const SAMPLE_DISTANCE_MIN: usize = 32;
+/// Typical number of small rows in a leaf.
+const ROWS_PER_LEAF: u64 = 16;
+/// Approximate size of a record without its value.
+const RECORD_OVERHEAD_BYTES: usize = 16;
+
+/// When flushes write delta runs, and how fast compaction empties them.
+#[derive(Clone, Copy, Debug)]
+pub struct DeltaOptions {
+    /// Minimum number of rows in a new run.
+    pub run_rows_min: usize,
+    /// A memtable goes to a run only if writing it in place would rewrite at least this many times
+    /// its own size.
+    pub amplification_min: usize,
+    /// Compaction passes over all keys once for this many new runs. A file has at most a quarter
+    /// more runs than this.
+    pub runs_per_pass: usize,
+    /// Compaction speeds up while the runs have more rows than this percentage of the compacted rows.
+    pub rows_percent_max: u64,
+}
+
+impl DeltaOptions {
+    /// Writes runs even for the smallest flushes, so that tests and simulations exercise them.
+    pub const EAGER: Self = Self {
+        run_rows_min: 1,
+        amplification_min: 0,
+        runs_per_pass: 8,
+        rows_percent_max: 400,
+    };
+
+    /// At this number of runs in a file, flushes write in place.
+    pub fn runs_max(&self) -> usize {
+        self.runs_per_pass + self.runs_per_pass / 4
+    }
+}
+
+impl Default for DeltaOptions {
+    fn default() -> Self {
+        Self {
+            run_rows_min: 4096,
+            amplification_min: 3,
+            runs_per_pass: 64,
+            rows_percent_max: 50,
+        }
+    }
+}
+
+impl Engine {
+    /// Allows flushes to write delta runs until the engine is closed. Earlier releases reject a file
+    /// that has ever had one, so call this only once a rollback is ruled out. Existing runs are
+    /// always read and compacted.
+    pub fn enable_delta_runs(&self) {
+        let common = &self.shared().common;
+        common.delta_runs_enabled.store(true, Ordering::Relaxed);
+    }
+}
+
+/// The jobs of a flush whose rows go to a new run, in key order.
+pub(in crate::engine) fn select_jobs<'a>(
+    rows: &RowSnapshot,
+    jobs: &'a [FlushJob],
+    common: &SharedState,
+) -> Result<Vec<&'a FlushJob>, EngineError> {
+    let options = &common.options.deltas;
+    let runs_per_pass = options.runs_per_pass.max(1);
+    // A scan seeks in every run, and a seek costs about as much as a run saves for one row.
+    let is_rarely_scanned = |job: &&FlushJob| {
+        let scans = job.range.scans.swap(0, Ordering::Relaxed);
+        scans.saturating_mul(runs_per_pass) < job.rows()
+    };
+    let candidates: Vec<_> = jobs.iter().filter(is_rarely_scanned).collect();
+    // Each run makes compaction rewrite a share of all leaves. It must save at least that many.
+    let leaves_per_run = rows.current.len()? / ROWS_PER_LEAF / runs_per_pass as u64;
+    let fills_run = |jobs: &[&FlushJob]| {
+        let total: usize = jobs.iter().map(|job| job.rows()).sum();
+        total >= options.run_rows_min && total as u64 >= leaves_per_run
+    };
+    let is_enabled = common.delta_runs_enabled.load(Ordering::Relaxed);
+    if !is_enabled || rows.runs().len() >= options.runs_max() || !fills_run(&candidates) {
+        return Ok(Vec::new());
+    }
+    let mut selected = Vec::new();
+    for job in candidates {
+        if estimate_amplification(rows, job)? >= options.amplification_min {
+            selected.push(job);
+        }
+    }
+    if !fills_run(&selected) {
+        return Ok(Vec::new());
+    }
+    selected.sort_by_key(|job| &job.range.interval.0);
+    Ok(selected)
+}
+
+/// Estimates the stored bytes that writing a job's puts in place would rewrite, as a multiple of
+/// their size. Each put rewrites the rows up to the memtable's next key, but at most one leaf.
+fn estimate_amplification(rows: &RowSnapshot, job: &FlushJob) -> Result<usize, EngineError> {
+    let (mut put_bytes, mut rewritten_bytes) = (0, 0);
+    for table in &job.tables {
+        let distance = (table.len() / SAMPLES).max(SAMPLE_DISTANCE_MIN);
+        let pairs = table.iter().zip(table.iter().skip(1));
+        for ((key, slots), (next_key, _)) in pairs.step_by(distance) {
+            let Some(version) = slots.newest().version() else {
+                continue;
+            };
+            put_bytes += key.len() + RECORD_OVERHEAD_BYTES + version.bytes();
+            let mut between = rows.current.range(&key[..]..&next_key[..])?;
+            let mut bytes = 0;
+            while bytes < BLOCK_BYTES
+                && let Some((key, record)) = between.next().transpose()?
+            {
+                bytes += key.value().len() + record.value().len();
+            }
+            rewritten_bytes += bytes.min(BLOCK_BYTES);
+        }
+    }
+    Ok(rewritten_bytes / put_bytes.max(1))
+}

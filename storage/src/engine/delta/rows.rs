@@ -1,0 +1,266 @@
+//! The live rows of a file: the delta runs and the `current` table, presented as one table.
+//!
+//! All access to rows goes through this module, because `current` alone may be out of date.
+
+use std::ops::Bound;
+
+use redb::{
+    AccessGuard, ReadOnlyTable, ReadTransaction, ReadableTable, StorageError, TableDefinition,
+    WriteTransaction,
+};
+
+use super::filter::KeyHash;
+use super::iterator::{Direction, Rows, TableRange};
+use super::runs::{BytesTable, RunList};
+use crate::engine::error::EngineError;
+use crate::engine::pages::BLOCK_BYTES;
+
+/// The newest live version of every key that is in no delta run.
+const CURRENT: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("current");
+/// The rows of all delta runs, by run number and key.
+const DELTAS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("deltas");
+/// Larger rows bypass the runs, because they hardly share their leaves.
+pub(in crate::engine) const DELTA_ROW_BYTES_MAX: usize = BLOCK_BYTES / 2;
+
+/// The rows of a file, in tables of type `T`.
+pub(in crate::engine) struct LiveRows<T> {
+    pub(super) current: T,
+    /// Opened only if there are runs.
+    deltas: Option<T>,
+    runs: RunList,
+}
+
+/// The rows as of one commit.
+pub(in crate::engine) type RowSnapshot = LiveRows<ReadOnlyTable<&'static [u8], &'static [u8]>>;
+/// The rows in a write transaction.
+pub(in crate::engine) type RowTables<'a> = LiveRows<BytesTable<'a>>;
+
+/// The encoded record that a write has replaced.
+pub(in crate::engine) enum ReplacedRecord<'a> {
+    Borrowed(AccessGuard<'a, &'static [u8]>),
+    Copied(Vec<u8>),
+}
+
+impl ReplacedRecord<'_> {
+    pub(in crate::engine) fn value(&self) -> &[u8] {
+        match self {
+            Self::Borrowed(record) => record.value(),
+            Self::Copied(record) => record,
+        }
+    }
+}
+
+impl<T: ReadableTable<&'static [u8], &'static [u8]>> LiveRows<T> {
+    /// The encoded record of `key`.
+    pub(in crate::engine) fn get(
+        &self,
+        key: &[u8],
+    ) -> Result<Option<AccessGuard<'_, &'static [u8]>>, EngineError> {
+        if let Some(deltas) = &self.deltas {
+            for table_key in self.runs.candidates(key) {
+                if let Some(record) = deltas.get(table_key.as_slice())? {
+                    return Ok(Some(record));
+                }
+            }
+        }
+        Ok(self.current.get(key)?)
+    }
+
+    pub(in crate::engine) fn runs(&self) -> &RunList {
+        &self.runs
+    }
+
+    /// The number of rows in all runs, including superseded ones.
+    pub(super) fn delta_rows(&self) -> Result<u64, EngineError> {
+        Ok(self.deltas.as_ref().map_or(Ok(0), T::len)?)
+    }
+}
+
+impl RowSnapshot {
+    /// `known` is an earlier list of the file's runs, whose filters are reused.
+    pub(in crate::engine) fn open(
+        transaction: &ReadTransaction,
+        meta: &ReadOnlyTable<&'static [u8], &'static [u8]>,
+        known: &RunList,
+    ) -> Result<Self, EngineError> {
+        let runs = RunList::read(meta, known)?;
+        let deltas = (!runs.is_empty()).then(|| transaction.open_table(DELTAS));
+        Ok(Self {
+            deltas: deltas.transpose()?,
+            current: transaction.open_table(CURRENT)?,
+            runs,
+        })
+    }
+
+    /// The rows in `[start, end)`. The snapshot must outlive the iterator.
+    pub(in crate::engine) fn range(
+        &self,
+        start: &[u8],
+        end: Option<&[u8]>,
+        direction: Direction,
+    ) -> Result<Rows<'static>, EngineError> {
+        let runs = match &self.deltas {
+            Some(deltas) => open_runs(&self.runs, start, end, |keys| deltas.range(keys))?,
+            None => Vec::new(),
+        };
+        let current = self.current.range::<&[u8]>(bounds(start, end))?;
+        Ok(Rows::new(runs, Some(current), direction))
+    }
+}
+
+impl<'a> RowTables<'a> {
+    /// As [`RowSnapshot::open`].
+    pub(in crate::engine) fn open(
+        transaction: &'a WriteTransaction,
+        meta: &BytesTable<'_>,
+        known: &RunList,
+    ) -> Result<Self, EngineError> {
+        let runs = RunList::read(meta, known)?;
+        let deltas = (!runs.is_empty()).then(|| transaction.open_table(DELTAS));
+        Ok(Self {
+            deltas: deltas.transpose()?,
+            current: transaction.open_table(CURRENT)?,
+            runs,
+        })
+    }
+
+    /// The rows in `[start, end)`, in ascending order.
+    pub(in crate::engine) fn range(
+        &self,
+        start: &[u8],
+        end: Option<&[u8]>,
+    ) -> Result<Rows<'_>, EngineError> {
+        let runs = match &self.deltas {
+            Some(deltas) => open_runs(&self.runs, start, end, |keys| deltas.range(keys))?,
+            None => Vec::new(),
+        };
+        let current = self.current.range::<&[u8]>(bounds(start, end))?;
+        Ok(Rows::new(runs, Some(current), Direction::Ascending))
+    }
+
+    /// Writes a row to `current`.
+    pub(in crate::engine) fn insert(
+        &mut self,
+        key: &[u8],
+        record: &[u8],
+    ) -> Result<Option<ReplacedRecord<'_>>, EngineError> {
+        let newer = self.remove_from_runs(key)?;
+        let older = self.current.insert(key, record)?;
+        Ok(newer.or(older.map(ReplacedRecord::Borrowed)))
+    }
+
+    /// Removes a row.
+    pub(in crate::engine) fn remove(
+        &mut self,
+        key: &[u8],
+    ) -> Result<Option<ReplacedRecord<'_>>, EngineError> {
+        let newer = self.remove_from_runs(key)?;
+        let older = self.current.remove(key)?;
+        Ok(newer.or(older.map(ReplacedRecord::Borrowed)))
+    }
+
+    /// Removes all rows in `[start, end)`.
+    pub(in crate::engine) fn remove_range(
+        &mut self,
+        start: &[u8],
+        end: Option<&[u8]>,
+    ) -> Result<(), EngineError> {
+        if let Some(deltas) = &mut self.deltas {
+            clear_runs(deltas, &self.runs, start, end)?;
+        }
+        let keys = bounds(start, end);
+        Ok(self.current.retain_in::<&[u8], _>(keys, |_, _| false)?)
+    }
+
+    /// Starts a run to which `keys` may be appended, once the tables have been reopened.
+    pub(in crate::engine) fn start_run(
+        mut self,
+        meta: &mut BytesTable<'_>,
+        keys: &[&[u8]],
+    ) -> Result<(), EngineError> {
+        self.runs.push(meta, keys)
+    }
+
+    /// Writes a row to the newest run, which must have been started for `key`. Rows that are
+    /// appended in key order fill their pages.
+    pub(in crate::engine) fn append(
+        &mut self,
+        key: &[u8],
+        record: &[u8],
+    ) -> Result<(), EngineError> {
+        let newest = self.deltas.as_mut().zip(self.runs.iter().next());
+        let (deltas, run) = newest.expect("a run has been started");
+        debug_assert!(run.may_contain(KeyHash::new(key)));
+        deltas.insert(run.table_key(key).as_slice(), record)?;
+        Ok(())
+    }
+
+    /// Moves the rows of up to `keys_max` keys, from `start` on, out of all runs and into
+    /// `current`. Returns the next key that is in a run, if there is one.
+    pub(super) fn compact(
+        &mut self,
+        meta: &mut BytesTable<'_>,
+        start: &[u8],
+        keys_max: usize,
+    ) -> Result<Option<Vec<u8>>, EngineError> {
+        let Some(deltas) = &mut self.deltas else {
+            return Ok(None);
+        };
+        let runs = open_runs(&self.runs, start, None, |keys| deltas.range(keys))?;
+        let mut rows = Rows::new(runs, None, Direction::Ascending);
+        for row in rows.by_ref().take(keys_max) {
+            let row = row?;
+            self.current.insert(row.key(), row.record())?;
+        }
+        let end = rows.next().transpose()?.map(|row| row.key().to_vec());
+        drop(rows);
+        clear_runs(deltas, &self.runs, start, end.as_deref())?;
+        self.runs.remove_empty(meta, deltas)?;
+        Ok(end)
+    }
+
+    /// Removes `key` from all runs, and returns the newest record that they had.
+    fn remove_from_runs(
+        &mut self,
+        key: &[u8],
+    ) -> Result<Option<ReplacedRecord<'static>>, EngineError> {
+        let mut newest = None;
+        if let Some(deltas) = &mut self.deltas {
+            for table_key in self.runs.candidates(key) {
+                if let Some(record) = deltas.remove(table_key.as_slice())? {
+                    newest.get_or_insert_with(|| record.value().to_vec());
+                }
+            }
+        }
+        Ok(newest.map(ReplacedRecord::Copied))
+    }
+}
+
+fn bounds<'k>(start: &'k [u8], end: Option<&'k [u8]>) -> (Bound<&'k [u8]>, Bound<&'k [u8]>) {
+    let end = end.map_or(Bound::Unbounded, Bound::Excluded);
+    (Bound::Included(start), end)
+}
+
+/// Opens the rows in `[start, end)` of each run that may have some, newest first.
+fn open_runs<'a>(
+    runs: &RunList,
+    start: &[u8],
+    end: Option<&[u8]>,
+    open: impl Fn(std::ops::Range<&[u8]>) -> Result<TableRange<'a>, StorageError>,
+) -> Result<Vec<TableRange<'a>>, StorageError> {
+    let parts = runs.iter().filter_map(|run| run.table_keys(start, end));
+    parts
+        .map(|keys| open(&keys.start[..]..&keys.end[..]))
+        .collect()
+}
+
+/// Removes the rows in `[start, end)` from all runs.
+fn clear_runs(
+    deltas: &mut BytesTable<'_>,
+    runs: &RunList,
+    start: &[u8],
+    end: Option<&[u8]>,
+) -> Result<(), StorageError> {
+    let mut parts = runs.iter().filter_map(|run| run.table_keys(start, end));
+    parts.try_for_each(|keys| deltas.retain_in(&keys.start[..]..&keys.end[..], |_, _| false))
+}

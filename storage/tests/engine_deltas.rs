@@ -1,0 +1,167 @@
+//! Delta runs that span many pages: reads, power failures, removal of ranges, and when runs are
+//! written and compacted. The other engine tests cover small runs, which their fixture enables.
+
+#![allow(clippy::unwrap_used)]
+
+use std::time::Duration;
+
+use crate::engine_kit::{Model, RANGE, TestEngine, interval, options};
+use quorate_seeds::seeds;
+use quorate_storage::disk::SimDisk;
+use quorate_storage::disk::sim::SeededRng;
+use quorate_storage::engine::{DeltaOptions, EngineError, EngineOptions, RangeTable, ScanRequest};
+
+const KEYS: u64 = 1500;
+
+fn large_steps() -> EngineOptions {
+    EngineOptions {
+        flush_step_rows: 100,
+        ..options()
+    }
+}
+
+/// Applies random puts and deletes.
+fn write(table: &RangeTable, model: &mut Model, rng: &mut SeededRng, count: u64) {
+    for _ in 0..count {
+        let key = rng.below(KEYS);
+        let change = match rng.below(10) {
+            0 => model.write(key, 1, None),
+            1 => model.write(key, 1, Some(1900 + rng.below(100))),
+            _ => model.put(key, vec![7; rng.below(400) as usize].into()),
+        };
+        table.apply(model.position, vec![change]);
+    }
+}
+
+fn assert_matches(table: &RangeTable, model: &Model) {
+    for key in (0..KEYS).map(|key| model.key(key)) {
+        assert_eq!(table.get(&key).unwrap(), model.get(&key, None), "{key:?}");
+    }
+    let past = Some(model.revision.saturating_sub(300));
+    for (reverse, at) in [(false, None), (true, None), (false, past)] {
+        let request = ScanRequest {
+            start: model.key(model.revision % 100),
+            end: model.key(KEYS - model.revision % 70),
+            reverse,
+            at,
+            rows_max: usize::MAX,
+            bytes_max: usize::MAX,
+            keys_only: false,
+        };
+        let rows = table.scan(&request).unwrap().rows;
+        assert!(rows == model.scan(&request), "{request:?}");
+    }
+}
+
+/// An engine with rows in several runs and below them.
+async fn with_runs(disk: &SimDisk, seed: u64) -> (TestEngine, Model) {
+    let opened = TestEngine::new(disk, large_steps());
+    let (mut model, mut rng) = (Model::default(), SeededRng::new(seed));
+    for _ in 0..8 {
+        write(&opened.table, &mut model, &mut rng, 200);
+        opened.table.flush_all(vec![]).await.unwrap();
+    }
+    assert!(opened.engine.stats().delta_runs >= 3);
+    (opened, model)
+}
+
+/// Advances the paused clock until idle compaction has finished.
+async fn compact_all(opened: &TestEngine) {
+    tokio::time::sleep(options().flush_interval * 2 + Duration::from_secs(1)).await;
+    assert_eq!(opened.engine.stats().delta_runs, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn power_failures_during_flushes_and_compactions_lose_nothing() {
+    for seed in seeds(4) {
+        let (mut disk, mut rng) = (SimDisk::new(), SeededRng::new(!seed));
+        let (mut opened, mut model) = with_runs(&disk, seed).await;
+        for _ in 0..6 {
+            disk.fail_power_after(rng.below(1500));
+            let mut acknowledged = model.clone();
+            loop {
+                // The smallest flushes write in place, and must supersede the runs.
+                let count = if rng.percent(30) { 2 } else { 200 };
+                write(&opened.table, &mut model, &mut rng, count);
+                if opened.table.flush_all(vec![]).await.is_err() {
+                    break;
+                }
+                acknowledged = model.clone();
+                assert!(opened.engine.stats().delta_runs <= options().deltas.runs_max());
+            }
+            disk = disk.power_cut(rng.next_u64());
+            opened = TestEngine::new(&disk, large_steps());
+            if opened.table.durable() != Some(model.position) {
+                model = acknowledged;
+            }
+            assert_eq!(opened.table.durable(), Some(model.position), "seed {seed}");
+            assert_matches(&opened.table, &model);
+        }
+        compact_all(&opened).await;
+        assert_matches(&opened.table, &model);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn import_replaces_the_rows_in_runs() -> Result<(), EngineError> {
+    let (source, model) = with_runs(&SimDisk::new(), 1).await;
+    let (target, _) = with_runs(&SimDisk::new(), 2).await;
+    target.table.import(source.table.export()?)?;
+    assert_matches(&target.table, &model);
+    assert_eq!(
+        target.table.split_point().await?,
+        source.table.split_point().await?
+    );
+    compact_all(&target).await;
+    assert_eq!(target.table.hash()?, source.table.hash()?);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn compaction_does_not_resurrect_a_dropped_range() {
+    let (opened, _) = with_runs(&SimDisk::new(), 1).await;
+    opened.engine.drop_range(RANGE).unwrap();
+    let table = opened.engine.open_range(RANGE, interval()).unwrap();
+    assert_matches(&table, &Model::default());
+    compact_all(&opened).await;
+    assert_matches(&table, &Model::default());
+}
+
+#[tokio::test]
+async fn only_many_scattered_small_rows_go_to_a_run() {
+    let has_run = async |keys: Vec<u64>, value_bytes, scans| {
+        let deltas = DeltaOptions {
+            run_rows_min: 50,
+            ..DeltaOptions::default()
+        };
+        let opened = TestEngine::new(
+            &SimDisk::new(),
+            EngineOptions {
+                deltas,
+                ..large_steps()
+            },
+        );
+        let (table, mut model) = (&opened.table, Model::default());
+        for keys in [(0..KEYS).collect(), keys] {
+            for key in keys {
+                let change = model.put(key, vec![7; value_bytes].into());
+                table.apply(model.position, vec![change]);
+            }
+            for _ in 0..scans {
+                table.scan(&ScanRequest::default()).unwrap();
+            }
+            table.flush_all(vec![]).await.unwrap();
+        }
+        opened.engine.stats().delta_runs > 0
+    };
+    let every = |step| (0..KEYS).step_by(step).collect();
+    assert!(has_run(every(10), 256, 0).await);
+    assert!(!has_run(every(2), 256, 0).await, "dense keys");
+    assert!(
+        !has_run((KEYS..2 * KEYS).collect(), 256, 0).await,
+        "appended keys"
+    );
+    assert!(!has_run(every(100), 256, 0).await, "few keys");
+    assert!(!has_run(every(10), 1500, 0).await, "large values");
+    assert!(!has_run(every(10), 256, 3).await, "frequent scans");
+}
