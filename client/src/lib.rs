@@ -249,6 +249,8 @@ mod batch_retry;
 pub mod cached;
 mod client;
 pub mod config;
+#[doc(hidden)]
+pub mod connection;
 mod endpoints;
 mod environment;
 mod error;

@@ -6,18 +6,18 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use quorate_backup::BackupError;
+use quorate_bench::BenchError;
 use quorate_client::ClientError;
 use quorate_server::server::ServerError;
 use quorate_sql::SqlError;
 use quorate_tls::{CertsError, Problem};
+use quorate_transfer::TransferError;
 use quorate_types::{Effect, Reason, chain};
 use thiserror::Error;
 
 use super::exit::Exit;
 use super::output::terminal::write_stderr;
-use crate::bench::BenchError;
 use crate::dev::DevError;
-use crate::transfer::TransferError;
 
 /// Hint for a listen address that is reachable from other machines without TLS.
 pub(super) const EXPOSED_HINT: &str = "without TLS, any client that reaches the port can read and write \

@@ -6,13 +6,13 @@ use std::io::ErrorKind;
 use std::process::ExitCode;
 
 use quorate_backup::BackupError;
+use quorate_bench::BenchError;
 use quorate_client::ClientError;
+use quorate_transfer::TransferError;
 use quorate_types::{Effect, Reason};
 use tonic::Code;
 
-use crate::bench::BenchError;
 use crate::dev::DevError;
-use crate::transfer::TransferError;
 
 /// The exit status of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

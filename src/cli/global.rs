@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::FalseyValueParser;
+use quorate_client::connection::{AccessToken, Connection};
 use quorate_client::{Client, ClientOptions, TlsOptions};
 use quorate_server::address::HostPort;
 use quorate_tls::{CertificateOwner, Credentials};
@@ -16,7 +17,6 @@ use super::error::CliError;
 use super::input::read_file;
 use super::output::{Format, Output};
 use super::saved_context::{SavedContext, SavedContexts};
-use crate::connection::{AccessToken, Connection};
 
 /// The first node of `quorate dev`.
 pub(super) const ENDPOINT_DEFAULT: &str = "127.0.0.1:7450";

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate_client::connection::Connection;
 use quorate_client::{Client, ClientError, ClientOptions, ReadOptions, WriteOptions};
 use quorate_etcd::ETCD_KEYSPACE_DEFAULT;
 use quorate_types::{Api, KeyspaceOptions, Ladder, Level, Mode};
@@ -16,7 +17,6 @@ use super::cluster_dir::write_atomically;
 use super::error::DevError;
 use super::secure::{self, DEV_USER};
 use super::topology::Topology;
-use crate::connection::Connection;
 
 /// Timeout of one attempt of the put, which is retried until it succeeds.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::bench::{BenchError, Connection, LoadOptions, Operation, Report, Target, preload};
+use quorate_bench::{BenchError, Connection, LoadOptions, Operation, Report, Target, preload};
 use scylla::client::session::Session;
 use scylla::client::session_builder::SessionBuilder;
 use scylla::statement::Consistency;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate::bench::BenchError;
+use quorate_bench::BenchError;
 use quorate_tls::{CoalescingConnector, tcp_connector};
 use tonic::transport::{Channel, Endpoint};
 

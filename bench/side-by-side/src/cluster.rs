@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate::bench::{BenchError, LoadOptions, QuorateTarget, Report, preload};
-use quorate::connection::Connection;
+use quorate_bench::{BenchError, LoadOptions, QuorateTarget, Report, preload};
+use quorate_client::connection::Connection;
 use quorate_client::{Client, ClientOptions};
 use quorate_types::{self as types, KeyspaceOptions, Ladder, Level, Mode, Partitioning};
 use serde_json::Value;
@@ -184,7 +184,9 @@ fn keyspace(ranges: u16) -> String {
 async fn wait_for_file(ready: &Path, dev: &mut Child, log: &Path) -> Result<(), CompareError> {
     let begin = Instant::now();
     while !ready.exists() {
-        let ended = dev.try_wait().map_err(CompareError::io("poll the quorate process"))?;
+        let ended = dev
+            .try_wait()
+            .map_err(CompareError::io("poll the quorate process"))?;
         if ended.is_some() {
             return Err(CompareError::Ended {
                 store: Quorate::NAME,

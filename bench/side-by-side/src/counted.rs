@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate::bench::{BenchError, Connection, Operation, Target};
+use quorate_bench::{BenchError, Connection, Operation, Target};
 
 /// Counts successes.
 #[derive(Clone, Debug, Default)]

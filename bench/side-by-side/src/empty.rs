@@ -1,6 +1,6 @@
 //! A no-op call, which measures the baseline cost of a unary call on this machine.
 
-use quorate::bench::{BenchError, Connection, Operation, Target};
+use quorate_bench::{BenchError, Connection, Operation, Target};
 use tonic::transport::Channel;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;

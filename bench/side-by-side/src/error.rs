@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate::bench::BenchError;
+use quorate_bench::BenchError;
 use quorate_client::ClientError;
 use thiserror::Error;
 
@@ -14,10 +14,7 @@ use thiserror::Error;
 pub enum CompareError {
     /// A program did not start.
     #[error("failed to start {}", program.display())]
-    Start {
-        program: PathBuf,
-        source: io::Error,
-    },
+    Start { program: PathBuf, source: io::Error },
     /// A store exited unexpectedly.
     #[error("{store} exited unexpectedly; see {}", log.display())]
     Ended {
@@ -71,10 +68,7 @@ pub enum CompareError {
     Quorate(#[from] ClientError),
     /// A load could not be run.
     #[error("the load failed: {cell}")]
-    Load {
-        cell: String,
-        source: BenchError,
-    },
+    Load { cell: String, source: BenchError },
     /// A read of all keys failed.
     #[error("{store}: failed to read all keys")]
     Range {

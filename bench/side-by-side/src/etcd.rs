@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use etcd_client::Client;
-use quorate::bench::{BenchError, LoadOptions, Report, preload};
+use quorate_bench::{BenchError, LoadOptions, Report, preload};
 use tokio::process::Child;
 use tokio::time::{Instant, sleep};
 
@@ -64,7 +64,9 @@ impl Etcd {
                 Ok(None) | Err(_) => sleep(LOOK_PAUSE).await,
             }
             for child in &mut self.children {
-                let ended = child.try_wait().map_err(CompareError::io("poll the etcd process"))?;
+                let ended = child
+                    .try_wait()
+                    .map_err(CompareError::io("poll the etcd process"))?;
                 if ended.is_some() {
                     let log = PathBuf::from(log);
                     return Err(CompareError::Ended {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etcd_client::{Client, GetOptions, KvClient, WatchStream};
-use quorate::bench::{BenchError, Connection, LoadOptions, Operation, Report, Target};
+use quorate_bench::{BenchError, Connection, LoadOptions, Operation, Report, Target};
 use tokio::sync::Mutex;
 
 use crate::cell::Work;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate::bench::{LoadOptions, Report, Workload};
+use quorate_bench::{LoadOptions, Report, Workload};
 use tokio::time::sleep;
 
 use crate::cell::{Cell, Way, Work};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quorate::bench::{BenchError, LoadOptions, Report, Target};
+use quorate_bench::{BenchError, LoadOptions, Report, Target};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -60,7 +60,7 @@ pub async fn run_counted<T: Target>(
     options: &LoadOptions,
     counter: Counter,
 ) -> Result<Report, BenchError> {
-    quorate::bench::run(&crate::counted::Counted::new(target, counter), options).await
+    quorate_bench::run(&crate::counted::Counted::new(target, counter), options).await
 }
 
 /// Reserves free loopback addresses.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures::future::join_all;
+use quorate_client::connection::{AccessToken, Connection};
 use quorate_types::Timestamp;
 use serde_json::json;
 
@@ -11,7 +12,6 @@ use super::password::PasswordArgs;
 use crate::cli::error::CliError;
 use crate::cli::global::{GlobalArgs, Session};
 use crate::cli::saved_context::{SavedContext, SavedContexts, SavedSession};
-use crate::connection::{AccessToken, Connection};
 
 /// A discovered node is saved only if it responds within this time.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

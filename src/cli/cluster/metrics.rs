@@ -12,6 +12,7 @@ use hyper::client::conn::http1;
 use hyper::header::{ACCEPT, AUTHORIZATION, HOST};
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use quorate_client::connection::AccessToken;
 use quorate_client::limits::CONNECT_TIMEOUT;
 use quorate_proto::v1::NodeStatus;
 use quorate_tls::{Connector, Credentials};
@@ -24,7 +25,6 @@ use tokio::time::timeout;
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
-use crate::connection::AccessToken;
 
 /// Maximum response size, in bytes.
 const METRICS_MAX_BYTES: usize = 64 << 20;

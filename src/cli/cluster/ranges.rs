@@ -2,12 +2,12 @@
 
 use clap::Args;
 use quorate_proto::v1;
+use quorate_transfer::display_key;
 use serde_json::{Map, Value, json};
 
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
 use crate::cli::output::table::table;
-use crate::transfer::display_key;
 use crate::value_json::put_bytes;
 
 #[derive(Args, Debug)]

@@ -10,6 +10,7 @@ use quorate_client::config::{
     Config, LayeredValue, StepInfo, StepKind, explain_layers, split_layers,
 };
 use quorate_documents::{Form, Node, SettingsForm, write};
+use quorate_transfer::{Target, display_key};
 use quorate_types::Timestamp;
 use serde_json::{Map, json};
 
@@ -20,7 +21,6 @@ use super::super::output::{Output, write_file};
 use super::config;
 use crate::cli::output::table::table;
 use crate::config::{flatten, nest};
-use crate::transfer::{Target, display_key};
 use crate::value_json::put_bytes;
 
 #[derive(Args, Debug)]

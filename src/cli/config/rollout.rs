@@ -7,6 +7,7 @@ use clap::Args;
 use quorate_client::config::{
     Config, ConfigError, ConfigStatus, Rollout, RolloutOptions, RolloutState, Stage,
 };
+use quorate_transfer::display_key;
 use quorate_types::parse_duration;
 
 use super::config;
@@ -15,7 +16,6 @@ use crate::cli::exit::Exit;
 use crate::cli::global::Session;
 use crate::cli::output::Output;
 use crate::cli::output::table::table;
-use crate::transfer::display_key;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Waiting for a rollout ends after this many consecutive requests have failed.

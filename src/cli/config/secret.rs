@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use quorate_client::secrets::RewriteReport;
+use quorate_transfer::display_key;
 use quorate_types::Reason;
 use serde_json::json;
 
@@ -10,7 +11,6 @@ use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
 use crate::cli::output::Output;
-use crate::transfer::display_key;
 
 /// Subcommands of `quorate config secret`.
 #[derive(Debug, Subcommand)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{CasOutcome, Entry, Expect, Receipt, WriteOptions, Written};
+use quorate_transfer::display_key;
 use quorate_types::{LeaseId, Revision, parse_duration};
 use serde_json::{Map, Value, json};
 
@@ -17,7 +18,6 @@ use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::Output;
 use crate::cli::output::json;
-use crate::transfer::display_key;
 use crate::value_json::put_bytes;
 
 #[derive(Args, Debug)]

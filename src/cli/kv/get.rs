@@ -4,6 +4,7 @@ use std::ffi::OsString;
 
 use clap::Args;
 use quorate_client::{Entry, Got, ReadOptions};
+use quorate_transfer::display_key;
 use quorate_types::Revision;
 
 use super::context::KeyArgs;
@@ -13,7 +14,6 @@ use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::Output;
 use crate::cli::output::{json, typed};
-use crate::transfer::display_key;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:

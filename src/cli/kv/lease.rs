@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_client::{Client, Granted, LeaseLost};
+use quorate_transfer::display_key;
 use quorate_types::{LeaseId, Revision, format_duration, parse_duration};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
@@ -13,7 +14,6 @@ use crate::cli::exit::Exit;
 use crate::cli::global::Session;
 use crate::cli::output::Output;
 use crate::cli::signal::StopSignals;
-use crate::transfer::display_key;
 use crate::value_json::put_bytes;
 
 #[derive(Debug, Subcommand)]

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use quorate_client::{Client, Fence, Fenced, HeldLock, LeaseLost, Written};
+use quorate_transfer::display_key;
 use quorate_types::{Revision, parse_duration};
 use rustix::process::Signal;
 use serde_json::{Map, json};
@@ -20,7 +21,6 @@ use crate::cli::input;
 use crate::cli::job::{Job, JobOptions, KILL_AFTER, Leftovers};
 use crate::cli::output::Output;
 use crate::cli::signal::{ForwardedSignals, exit_code};
-use crate::transfer::display_key;
 use crate::value_json::put_bytes;
 
 /// Default lease TTL: how long a crashed holder blocks others.

@@ -12,6 +12,7 @@ use clap::Args;
 use quorate_client::config::merge_values;
 use quorate_client::{Client, Entry, Got, ReadOptions, WriteOptions};
 use quorate_documents::{Form, Node, line, parse, text_of, write_like};
+use quorate_transfer::display_key;
 use quorate_types::Revision;
 use quorate_types::limits::VALUE_MAX_BYTES_CAP;
 use serde_json::{Map, json};
@@ -24,7 +25,6 @@ use crate::cli::exit::Exit;
 use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::Output;
-use crate::transfer::display_key;
 use crate::value_json::put_bytes;
 
 #[derive(Args, Debug)]

@@ -1,5 +1,5 @@
 //! `quorate import` and `quorate export`: arguments, progress and summaries; the work itself
-//! is in `crate::transfer`.
+//! is in `quorate_transfer`.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -11,6 +11,10 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use quorate_client::{Client, ReadOptions, ScanOptions};
 use quorate_proto::options::from_wire;
+use quorate_transfer::{
+    self as transfer, ImportOptions, ImportSummary, Levels, Observer, PipelinedStore,
+    RecordOptions, SkipKind, Target, TransferError,
+};
 use quorate_types::{ConflictPolicy, KeyspaceOptions, Mode, Reason, Revision, format_duration};
 use serde_json::{Value, json};
 
@@ -22,10 +26,6 @@ use crate::cli::input;
 use crate::cli::output::table;
 use crate::cli::output::terminal::write_stderr;
 use crate::cli::signal::StopSignals;
-use crate::transfer::{
-    self, ImportOptions, ImportSummary, Levels, Observer, PipelinedStore, RecordOptions, SkipKind,
-    Target, TransferError,
-};
 
 /// Interval between redraws of a progress bar.
 pub(in crate::cli) const REDRAW_INTERVAL: Duration = Duration::from_millis(100);

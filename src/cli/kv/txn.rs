@@ -9,6 +9,7 @@ use bytes::Bytes;
 use clap::Args;
 use quorate_client::{Compare, Expect, Operation, Txn, TxnOutcome};
 use quorate_documents::read_json;
+use quorate_transfer::{display_key, field};
 use quorate_types::{LeaseId, Revision, parse_duration};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -20,7 +21,6 @@ use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::Output;
 use crate::cli::output::json;
-use crate::transfer::{display_key, field};
 
 /// Maximum file size in bytes: the largest request, encoded in base64.
 const TXN_FILE_MAX_BYTES: u64 = 48 << 20;

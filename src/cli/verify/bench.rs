@@ -1,17 +1,17 @@
-//! `quorate bench`: arguments and output. The load generator is in `crate::bench`.
+//! `quorate bench`: arguments and output. The load generator is in `quorate_bench`.
 
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use quorate_bench::{self as bench, LoadOptions, QuorateTarget, Report, Workload};
+use quorate_client::connection::Connection;
 use quorate_types::limits::{SCAN_ROWS_MAX, VALUE_MAX_BYTES_CAP};
 use quorate_types::{Ladder, parse_duration};
 use serde_json::{Value, json};
 
-use crate::bench::{self, LoadOptions, QuorateTarget, Report, Workload};
 use crate::cli::error::CliError;
 use crate::cli::kv::transfer::Spinner;
 use crate::cli::output::Output;
-use crate::connection::Connection;
 
 /// Maximum number of clients, each with its own connection.
 const CLIENTS_MAX: u64 = 10_000;

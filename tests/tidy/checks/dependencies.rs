@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::repository::{lines_of, manifest, manifest_paths, relative, report, rust_files};
 
 /// The workspace crates that each crate may depend on, except in tests.
-const MAY_DEPEND_ON: [(&str, &[&str]); 18] = [
+const MAY_DEPEND_ON: [(&str, &[&str]); 20] = [
     ("quorate-types", &[]),
     ("quorate-documents", &[]),
     ("quorate-proto", &["quorate-types"]),
@@ -96,6 +96,16 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 18] = [
         "quorate-sql",
         &["quorate-types", "quorate-proto", "quorate-client"],
     ),
+    (
+        "quorate-transfer",
+        &[
+            "quorate-types",
+            "quorate-documents",
+            "quorate-cluster",
+            "quorate-client",
+        ],
+    ),
+    ("quorate-bench", &["quorate-types", "quorate-client"]),
     ("quorate-jepsen", &[]),
     (
         "quorate-lab",
@@ -138,6 +148,8 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 18] = [
             "quorate-jepsen",
             "quorate-backup",
             "quorate-sql",
+            "quorate-transfer",
+            "quorate-bench",
             "quorate-lab",
             "quorate-simulate",
         ],

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, ValueEnum};
 use futures::future::join_all;
 use quorate_client::Client;
+use quorate_client::connection::AccessToken;
 use quorate_proto::v1::NodeStatus;
 use quorate_tls::Credentials;
 use quorate_types::{format_duration, parse_duration};
@@ -22,7 +23,6 @@ use crate::cli::global::Session;
 use crate::cli::output::Output;
 use crate::cli::output::table::{bytes, table};
 use crate::cli::signal::StopSignals;
-use crate::connection::AccessToken;
 use keys::{Key, Keyboard};
 use sample::{Rates, Sample};
 

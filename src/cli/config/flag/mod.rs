@@ -17,6 +17,7 @@ use quorate_client::flags::{
 };
 use quorate_client::{CasOutcome, Client, Entry, Expect, Receipt, ScanOptions, WriteOptions};
 use quorate_documents::{Form, Node, line, parse, text_of};
+use quorate_transfer::display_key;
 use quorate_types::Revision;
 use serde_json::{Map, Value, json};
 
@@ -26,7 +27,6 @@ use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::Output;
 use crate::cli::output::table::table;
-use crate::transfer::display_key;
 
 /// Maximum size of a definition, in bytes.
 const DEFINITION_MAX_BYTES: u64 = 1 << 20;

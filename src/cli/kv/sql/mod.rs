@@ -7,6 +7,7 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use quorate_client::connection::Connection;
 use quorate_server::address::HostPort;
 use quorate_server::server::{ServerError, listen};
 use quorate_sql::{Outcome, Session, Statement};
@@ -19,7 +20,6 @@ use crate::cli::exit::Exit;
 use crate::cli::input;
 use crate::cli::output::{Format, Output};
 use crate::cli::signal::StopSignals;
-use crate::connection::Connection;
 
 /// Maximum size of a SQL script.
 const SCRIPT_MAX_BYTES: u64 = 16 << 20;

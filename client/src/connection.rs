@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use quorate_client::{Client, ClientError, ClientOptions, TlsOptions};
+use crate::{Client, ClientError, ClientOptions, TlsOptions};
 
 /// An access token or login token. `Debug` omits it, to keep it out of logs.
 #[derive(Clone)]

@@ -12,7 +12,7 @@ use super::target::{Connection, Operation, Target};
 #[derive(Clone, Debug)]
 pub struct QuorateTarget {
     /// The connection settings of each client.
-    pub connection: crate::connection::Connection,
+    pub connection: quorate_client::connection::Connection,
     /// The read level, or `None` for the keyspace's default.
     pub read: Option<Ladder>,
     /// The write level, or `None` for the keyspace's default.

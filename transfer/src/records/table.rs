@@ -7,7 +7,7 @@ use std::path::Path;
 use super::columns::{Column, Notation, quoted};
 use super::delimited::{Rows, is_blank};
 use super::{Record, RecordOptions, Records, Text, invalid, open_text, plain};
-use crate::transfer::{LineError, ParsedLine, TransferError};
+use crate::{LineError, ParsedLine, TransferError};
 
 const DELIMITERS: [u8; 4] = *b",;\t|";
 /// Maximum number of rows that are searched for the header.

@@ -16,7 +16,7 @@ use thiserror::Error;
 
 use super::content::{Content, StoredValue};
 use super::parts::{Part, assemble};
-use crate::value_json::{put_bytes, put_typed};
+use quorate_client::value_json::{put_bytes, put_typed};
 
 /// Maximum line length: the largest value with every byte as a six-character escape.
 pub const LINE_MAX_BYTES: u64 = 100 << 20;

@@ -6,7 +6,7 @@ use std::io::{BufRead, Bytes};
 use quorate_types::limits::VALUE_MAX_BYTES_CAP;
 
 use super::read_error;
-use crate::transfer::jsonl::{LineError, utf8};
+use crate::jsonl::{LineError, utf8};
 
 /// Maximum number of cells in a row, as in a spreadsheet.
 const COLUMNS_MAX: usize = 16_384;
