@@ -4,6 +4,7 @@
 //! from when a request is due, not from when it is sent: at a fixed rate, waiting for an earlier slow
 //! response counts as latency (no coordinated omission).
 
+mod distribution;
 mod load;
 mod quorate;
 mod report;
@@ -12,6 +13,7 @@ mod workload;
 
 use thiserror::Error;
 
+pub use distribution::Distribution;
 pub use load::{LoadOptions, preload, run};
 pub use quorate::QuorateTarget;
 pub use report::{Recorder, Report};

@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::BenchError;
+use super::distribution::Distribution;
 use super::report::{Recorder, Report};
 use super::target::{Connection, Operation, Target};
 use super::workload::{RequestGenerator, Workload, key};
@@ -33,8 +34,10 @@ pub struct LoadOptions {
     pub depth: usize,
     /// Size of each value.
     pub value_bytes: usize,
-    /// Number of distinct keys, chosen uniformly.
+    /// Number of distinct keys.
     pub keys: u64,
+    /// How often each key is chosen.
+    pub distribution: Distribution,
     /// Rows per scan.
     pub scan_rows: u32,
     /// Duration of the measurement.
@@ -100,12 +103,13 @@ pub async fn run<T: Target>(target: &T, options: &LoadOptions) -> Result<Report,
     for client in 0..options.clients {
         connections.push(target.connect(client, options.depth).await?);
     }
-    let generator = Arc::new(RequestGenerator::new(
+    let generator = RequestGenerator::new(
         options.workload,
         options.keys,
         options.value_bytes,
         options.scan_rows,
-    ));
+    );
+    let generator = Arc::new(generator.with_distribution(options.distribution));
     let slots = options.clients * options.depth;
     let from = Instant::now();
     let window = Window {
@@ -267,6 +271,7 @@ mod tests {
             depth,
             value_bytes: 8,
             keys: 10,
+            distribution: Distribution::Uniform,
             scan_rows: 0,
             duration: Duration::from_secs(10),
             warmup: Duration::from_secs(1),

@@ -1,12 +1,13 @@
 //! Quorate as a benchmark target, using unary calls or one stream per client.
 
+use futures::future::LocalBoxFuture;
 use quorate_client::{
     self as client, Client, ClientError, ReadOptions, ScanOptions, Txn, WriteOptions,
 };
 use quorate_types::Ladder;
 
-use super::BenchError;
 use super::target::{Connection, Operation, Target};
+use super::{BenchError, LoadOptions, Report};
 
 /// A Quorate cluster under load.
 #[derive(Clone, Debug)]
@@ -19,6 +20,28 @@ pub struct QuorateTarget {
     pub write: Option<Ladder>,
     /// Whether each strong request first makes the log absorb the writes held by a majority of primaries.
     pub fence: bool,
+}
+
+// Generic and async functions are compiled in their caller's crate. Boxing compiles them here, optimized.
+impl QuorateTarget {
+    /// Calls [`preload`](crate::preload) on this target.
+    #[inline(never)]
+    pub fn preload<'a>(
+        &'a self,
+        options: &'a LoadOptions,
+        progress: &'a dyn Fn(u64),
+    ) -> LocalBoxFuture<'a, Result<(), BenchError>> {
+        Box::pin(crate::preload(self, options, progress))
+    }
+
+    /// Calls [`run`](crate::run) on this target.
+    #[inline(never)]
+    pub fn run<'a>(
+        &'a self,
+        options: &'a LoadOptions,
+    ) -> LocalBoxFuture<'a, Result<Report, BenchError>> {
+        Box::pin(crate::run(self, options))
+    }
 }
 
 /// One benchmark client.

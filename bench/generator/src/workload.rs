@@ -9,6 +9,7 @@ use bytes::Bytes;
 use quorate_types::rng::SeededRng;
 use thiserror::Error;
 
+use super::distribution::Distribution;
 use super::target::Operation;
 
 /// Size of the pool of incompressible random bytes that values are sliced from.
@@ -91,6 +92,7 @@ pub fn key(number: u64) -> Bytes {
 pub(super) struct RequestGenerator {
     workload: Workload,
     keys: u64,
+    distribution: Distribution,
     scan_rows: u32,
     value_bytes: usize,
     pool: Bytes,
@@ -106,10 +108,22 @@ impl RequestGenerator {
         Self {
             workload,
             keys,
+            distribution: Distribution::Uniform,
             scan_rows,
             value_bytes,
             pool: Bytes::from(pool),
         }
+    }
+
+    pub(super) fn with_distribution(self, distribution: Distribution) -> Self {
+        Self {
+            distribution,
+            ..self
+        }
+    }
+
+    fn key(&self, random: &mut SeededRng) -> Bytes {
+        key(self.distribution.sample(self.keys, random))
     }
 
     pub(super) fn value(&self, random: &mut SeededRng) -> Bytes {
@@ -118,7 +132,7 @@ impl RequestGenerator {
     }
 
     pub(super) fn operation(&self, random: &mut SeededRng) -> Operation {
-        let key = key(random.below(self.keys));
+        let key = self.key(random);
         let get = match self.workload {
             Workload::Put => false,
             Workload::Get => true,
@@ -130,7 +144,7 @@ impl RequestGenerator {
                 };
             }
             Workload::Txn(keys) => {
-                let mut put = || (self::key(random.below(self.keys)), self.value(random));
+                let mut put = || (self.key(random), self.value(random));
                 return Operation::Txn {
                     puts: (0..keys).map(|_| put()).collect(),
                 };

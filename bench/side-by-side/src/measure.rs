@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_bench::{LoadOptions, Report, Workload};
+use quorate_bench::{Distribution, LoadOptions, Report, Workload};
 use tokio::time::sleep;
 
 use crate::cell::{Cell, Way, Work};
@@ -191,6 +191,7 @@ fn options(cell: Cell, extent: Extent) -> LoadOptions {
         depth,
         value_bytes: VALUE_BYTES,
         keys: KEYS,
+        distribution: Distribution::Uniform,
         scan_rows: 1,
         duration: extent.duration,
         warmup: WARMUP,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use quorate_bench::{self as bench, LoadOptions, QuorateTarget, Report, Workload};
+use quorate_bench::{Distribution, LoadOptions, QuorateTarget, Report, Workload};
 use quorate_client::connection::Connection;
 use quorate_types::limits::{SCAN_ROWS_MAX, VALUE_MAX_BYTES_CAP};
 use quorate_types::{Ladder, parse_duration};
@@ -38,9 +38,12 @@ pub(in crate::cli) struct BenchArgs {
     /// Value size in bytes
     #[arg(long, value_name = "N", default_value = "256", value_parser = clap::value_parser!(u64).range(0..=VALUE_MAX_BYTES_CAP as u64))]
     value_bytes: u64,
-    /// Number of distinct keys, chosen uniformly
+    /// Number of distinct keys
     #[arg(long, value_name = "K", default_value = "10000", value_parser = clap::value_parser!(u64).range(1..=KEYS_MAX))]
     keys: u64,
+    /// Key popularity: uniform, or zipfian as in YCSB
+    #[arg(long, value_name = "NAME", default_value = "uniform")]
+    distribution: Distribution,
     /// Rows per scan
     #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u32).range(1..=SCAN_ROWS_MAX as i64))]
     scan_rows: u32,
@@ -98,6 +101,7 @@ impl BenchArgs {
             depth: self.depth as usize,
             value_bytes: self.value_bytes as usize,
             keys: self.keys,
+            distribution: self.distribution,
             scan_rows: self.scan_rows,
             duration: self.duration,
             warmup: self.warmup,
@@ -138,9 +142,11 @@ pub(in crate::cli) async fn run(
     };
     if load {
         let progress = Spinner::show("keys loaded");
-        bench::preload(&target, &options, |keys| progress.advance(keys)).await?;
+        target
+            .preload(&options, &|keys| progress.advance(keys))
+            .await?;
     }
-    let report = bench::run(&target, &options).await?;
+    let report = target.run(&options).await?;
     for (message, times) in &report.messages {
         output.notice(&format!("{times} failed: {message}"));
     }
@@ -161,6 +167,7 @@ fn as_json(args: &BenchArgs, report: &Report) -> Value {
         ("depth", json!(args.depth)),
         ("value_bytes", json!(args.value_bytes)),
         ("keys", json!(args.keys)),
+        ("distribution", json!(args.distribution.to_string())),
         ("rate", json!(args.rate)),
     ] {
         value[name] = setting;
