@@ -27,7 +27,7 @@ pub struct Entry {
     /// For a value in the eventual store, the dot (unique ID) of its write, as
     /// `NODE.INCARNATION:COUNT`. Empty for a committed value.
     pub dot: String,
-    /// In a scan at an eventual level, the number of other concurrent values. A get returns them.
+    /// In a scan, the number of other concurrent values. A get returns them.
     pub siblings: u32,
 }
 

@@ -80,6 +80,8 @@ pub const LINK_DOTS_VERSION: ClusterVersion = ClusterVersion(9);
 pub const COPY_LEASES_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes know the steps of a linearizable read of several ranges.
 pub const LINEARIZABLE_SCANS_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on all nodes count the siblings of a row in scans of committed state.
+pub const SCAN_SIBLINGS_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes reject a request ID that is reused for a different write.
 pub const REQUEST_DIGESTS_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes enforce the limits that a change of an etcd keyspace carries.

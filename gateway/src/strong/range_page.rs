@@ -7,9 +7,11 @@ use bytes::Bytes;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::Group;
+use quorate_raft::machine::live_values;
 use quorate_storage::engine::ScanRequest;
 use quorate_types::{
-    Copies, KeyInterval, Mode, Partitioning, ReadLevel, Revision, boxed_future, user_interval,
+    ConflictPolicy, Copies, KeyInterval, Mode, Partitioning, ReadLevel, Revision, boxed_future,
+    user_interval,
 };
 
 use crate::gateway::Gateway;
@@ -303,7 +305,15 @@ impl Gateway {
         let prefix_bytes = scan.keyspace.options.partitioning.prefix_bytes();
         let entries = page.rows.into_iter().map(|(key, version)| {
             let user_key = key.slice(prefix_bytes.min(key.len())..);
-            if scan.keys_only || !scan.keyspace.options.conflict.is_typed() {
+            let policy = scan.keyspace.options.conflict;
+            if policy == ConflictPolicy::Siblings && version.causal.is_some() {
+                let live = live_values(&key, Some(version.clone())).map_err(from_engine_error)?;
+                return Ok(v1::KeyValue {
+                    siblings: u32::try_from(live.len().saturating_sub(1)).unwrap_or(u32::MAX),
+                    ..key_value(user_key, version)
+                });
+            }
+            if scan.keys_only || !policy.is_typed() {
                 return Ok(key_value(user_key, version));
             }
             let (revision, keyspace) = (version.revision, scan.keyspace);

@@ -101,7 +101,8 @@ pub(in crate::cli) fn print<'a>(
             output.bytes(b"\t")?;
             output.bytes(&entry.value)?;
         }
-        if entry.siblings > 0 {
+        // A scan of committed state, whose rows have no dot, prints no extra column: scripts parse it.
+        if entry.siblings > 0 && !entry.dot.is_empty() {
             let siblings_note = format!("\t(+{} concurrent, see `get`)", entry.siblings);
             output.bytes(siblings_note.as_bytes())?;
         }

@@ -76,6 +76,42 @@ fn an_eventual_put_is_absorbed_and_a_strong_one_is_seen_eventually() {
 }
 
 #[test]
+fn a_scan_of_committed_state_counts_the_siblings_of_its_snapshot() {
+    with_cluster(77, |world| async move {
+        for (key, value) in [("one", "a"), ("two", "a"), ("two", "b")] {
+            let request = Request::Put(v1::PutRequest {
+                keyspace: "default".to_owned(),
+                key: key.into(),
+                value: value.into(),
+                consistency: level("eventual"),
+                context: Some(Bytes::new()),
+                ..v1::PutRequest::default()
+            });
+            world.request(0, request).await.unwrap();
+        }
+        await_committed(&world, 0, "one", &["a"]).await;
+        await_committed(&world, 0, "two", &["a", "b"]).await;
+        let before = world.put(0, "default", "plain", "a").await.revision;
+        world.put(0, "default", "two", "merged").await;
+        for (at_revision, expected) in [(before, [0, 0, 1]), (0, [0, 0, 0])] {
+            for node in 0..4 {
+                let scan = Request::Scan(v1::ScanRequest {
+                    keyspace: "default".to_owned(),
+                    keys_only: node % 2 == 0,
+                    at_revision,
+                    ..v1::ScanRequest::default()
+                });
+                let Response::Scan(page) = world.request(node, scan).await.unwrap() else {
+                    panic!("expected a page");
+                };
+                let counts: Vec<u32> = page.entries.iter().map(|row| row.siblings).collect();
+                assert_eq!(counts, expected, "node {node} at {at_revision}");
+            }
+        }
+    });
+}
+
+#[test]
 fn a_fence_shows_what_a_majority_had_acknowledged() {
     with_cluster(72, |world| async move {
         for round in 0..20 {
