@@ -74,7 +74,7 @@ type Chunk = Vec<Row>;
 pub async fn export<S: Sink>(
     mut target: S,
     rows: impl Stream<Item = Result<Row, ClientError>>,
-    observer: &mut impl Observer,
+    observer: &mut dyn Observer,
 ) -> Result<(ExportSummary, S::Output), TransferError> {
     let (chunks, mut receiver) = mpsc::channel::<Chunk>(CHUNKS_AHEAD_MAX);
     let writer = tokio::task::spawn_blocking(move || {
@@ -141,7 +141,7 @@ impl<T> KeyReports<T> {
 async fn send_chunks(
     rows: impl Stream<Item = Result<Row, ClientError>>,
     chunks: mpsc::Sender<Chunk>,
-    observer: &mut impl Observer,
+    observer: &mut dyn Observer,
 ) -> Result<ExportSummary, TransferError> {
     let mut rows = std::pin::pin!(rows);
     let mut summary = ExportSummary::default();
@@ -157,16 +157,17 @@ async fn send_chunks(
         summary.keys += 1;
         summary.bytes += bytes;
         chunk_bytes += bytes;
-        observer.on_progress(1, bytes);
         chunk.push(row);
         if chunk.len() >= CHUNK_ENTRIES || chunk_bytes >= CHUNK_BYTES {
             last = chunk.last().map_or(last, |row| path::display_key(&row.key));
+            observer.on_progress(chunk.len() as u64, chunk_bytes);
             chunk_bytes = 0;
             if chunks.send(std::mem::take(&mut chunk)).await.is_err() {
                 return Ok(summary);
             }
         }
     }
+    observer.on_progress(chunk.len() as u64, chunk_bytes);
     // If the writer has stopped, it returns its own error.
     let _ = chunks.send(chunk).await;
     Ok(summary)

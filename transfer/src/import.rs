@@ -93,7 +93,7 @@ pub enum KeyOutcome {
 pub async fn import<S: Store>(
     store: &S,
     options: ImportOptions,
-    observer: &mut impl Observer,
+    observer: &mut dyn Observer,
     stop: impl Future<Output = ()>,
 ) -> (ImportSummary, Result<(), TransferError>) {
     let mut summary = ImportSummary::default();
@@ -162,7 +162,7 @@ fn final_result(
 fn item_of(
     event: SourceEvent,
     summary: &mut ImportSummary,
-    observer: &mut impl Observer,
+    observer: &mut dyn Observer,
 ) -> Option<Item> {
     match event {
         SourceEvent::Item(item) => return Some(item),
@@ -248,7 +248,7 @@ pub async fn import_key<S: Store>(
 /// Records the outcome for one key. An error that would also affect the next key ends the import.
 fn record_outcome(
     summary: &mut ImportSummary,
-    observer: &mut impl Observer,
+    observer: &mut dyn Observer,
     name: String,
     result: Result<KeyOutcome, ClientError>,
 ) -> Result<(), TransferError> {
@@ -301,7 +301,7 @@ fn is_fatal(error: &ClientError) -> bool {
 
 fn record_failure(
     summary: &mut ImportSummary,
-    observer: &mut impl Observer,
+    observer: &mut dyn Observer,
     name: &str,
     problem: &str,
 ) {

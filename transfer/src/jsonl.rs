@@ -150,12 +150,11 @@ pub fn write(writer: &mut impl Write, key: &[u8], content: &Content) -> io::Resu
         ] = &values[..]
         && let (Ok(key), Ok(value)) = (str::from_utf8(key), str::from_utf8(value))
     {
-        let line = format!(
-            "{{\"key\":{},\"value\":{}}}\n",
-            Value::from(key),
-            Value::from(value)
-        );
-        return writer.write_all(line.as_bytes());
+        writer.write_all(b"{\"key\":")?;
+        serde_json::to_writer(&mut *writer, key)?;
+        writer.write_all(b",\"value\":")?;
+        serde_json::to_writer(&mut *writer, value)?;
+        return writer.write_all(b"}\n");
     }
     writeln!(writer, "{}", Value::Object(object(key, content)))
 }

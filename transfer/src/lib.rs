@@ -5,6 +5,7 @@
 //! warnings through `Observer`.
 
 mod batch;
+mod commands;
 mod content;
 mod error;
 mod export;
@@ -19,6 +20,7 @@ mod rows;
 mod source;
 mod target;
 
+pub use commands::{export_keyspace, import_keyspace};
 pub use content::{Content, StoredValue, Write};
 pub use error::TransferError;
 pub use export::{ExportSummary, Row, Sink, export};

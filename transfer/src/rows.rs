@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt, TryStreamExt};
 use quorate_client::{Client, ClientError, Entry, Got, Pipeline, ReadOptions, ScanOptions};
+use quorate_cluster::version::SCAN_SIBLINGS_VERSION;
 use quorate_types::{ConflictPolicy, KeyspaceOptions, Ladder, Level, Mode, Revision};
 
 use super::content::{Content, StoredValue};
@@ -60,7 +61,9 @@ pub async fn rows(
         (_, ConflictPolicy::Counter | ConflictPolicy::Set | ConflictPolicy::Map) => {
             IncompleteKeys::All
         }
-        (_, ConflictPolicy::Siblings) if is_eventual => IncompleteKeys::Counted,
+        (_, ConflictPolicy::Siblings) if is_eventual || counts_siblings(client).await => {
+            IncompleteKeys::Counted
+        }
         // It is unknown which keys had siblings at that revision.
         (_, ConflictPolicy::Siblings) if options.read.at.is_some() => IncompleteKeys::All,
         (_, ConflictPolicy::Siblings) => find_keys_with_siblings(client, &options).await?,
@@ -102,7 +105,13 @@ fn has_eventual_rung(read: &ReadOptions) -> bool {
     levels.any(|level| matches!(level, Level::Eventual { .. }))
 }
 
-/// Finds the keys that currently have siblings, in a keyspace with a log.
+/// Whether all nodes are known to count siblings in scans of committed state.
+async fn counts_siblings(client: &Client) -> bool {
+    let status = client.admin().status().await;
+    status.is_ok_and(|status| status.cluster_version >= SCAN_SIBLINGS_VERSION.0)
+}
+
+/// Finds the keys that currently have siblings with a second scan, for older clusters.
 async fn find_keys_with_siblings(
     client: &Client,
     options: &ScanOptions,

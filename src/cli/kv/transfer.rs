@@ -158,7 +158,8 @@ pub(in crate::cli) async fn import(args: ImportArgs, session: Session) -> Result
         .then(|| transfer::count_items(&options))
         .flatten();
     let mut progress = Progress::show(total);
-    let (summary, result) = transfer::import(&store, options, &mut progress, signals.next()).await;
+    let stop = Box::pin(signals.next());
+    let (summary, result) = transfer::import_keyspace(&store, options, &mut progress, stop).await;
     progress.finish();
     if let Err(
         TransferError::File { .. }
@@ -262,20 +263,13 @@ pub(in crate::cli) async fn export(args: ExportArgs, session: Session) -> Result
     let mut signals = StopSignals::listen()?;
     let target = Target::create(&args.to, &prefix)?;
     let mut progress = Progress::show(None);
-    let exporting = async {
-        let rows = transfer::rows(&client, options, &keyspace).await;
-        let rows = rows.map_err(|source| TransferError::Stopped {
-            name: "the first key".to_owned(),
-            source,
-        })?;
-        transfer::export(target, rows, &mut progress).await
-    };
+    let exporting = transfer::export_keyspace(&client, &keyspace, options, target, &mut progress);
     let exported = tokio::select! {
         exported = exporting => exported,
         () = signals.next() => Err(TransferError::Interrupted),
     };
     progress.finish();
-    let (summary, ()) = exported?;
+    let summary = exported?;
     if summary.left_out > 0 {
         output.notice(&format!(
             "{} key(s) were exported incompletely; use `--to NAME.jsonl` to keep everything",
