@@ -1,5 +1,7 @@
 //! Imports small plain values in two requests per batch, instead of two per key: one reads, one writes.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_client::{Client, ClientError, Operation, WriteOptions};
 
@@ -8,6 +10,26 @@ use super::import::{BatchOutcomes, KeyOutcome};
 
 /// Maximum size of the keys and values in one batch.
 const BATCH_MAX_BYTES: usize = 512 << 10;
+/// Number of keys in the first batch, and on a busy cluster, where larger batches would time out.
+pub(super) const BATCH_INITIAL_KEYS: usize = 256;
+/// Maximum number of keys in a batch.
+const BATCH_MAX_KEYS: usize = 2048;
+/// Batches grow while they complete within this time.
+const BATCH_TARGET_TIME: Duration = Duration::from_millis(200);
+
+/// The key limit of the next batch, after one of `keys` keys and `size_bytes` bytes took `elapsed`.
+pub(super) fn next_batch_keys(keys: usize, size_bytes: usize, elapsed: Duration) -> usize {
+    let by_time = if elapsed < BATCH_TARGET_TIME {
+        keys * 2
+    } else {
+        keys / 2
+    };
+    // Aim for half of the limit, because keys beyond it are imported individually.
+    let by_size = BATCH_MAX_BYTES / 2 * keys / size_bytes.max(1);
+    by_time
+        .min(by_size)
+        .clamp(BATCH_INITIAL_KEYS, BATCH_MAX_KEYS)
+}
 
 /// A keyspace of plain values that is written through its log.
 pub(super) struct BatchTarget<'a> {
@@ -68,5 +90,21 @@ impl BatchTarget<'_> {
             }
         }
         Ok(outcomes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_grow_only_while_they_are_fast_and_small() {
+        let (fast, slow) = (Duration::from_millis(10), Duration::from_secs(1));
+        assert_eq!(next_batch_keys(256, 10_000, fast), 512);
+        assert_eq!(next_batch_keys(2048, 80_000, fast), 2048);
+        assert_eq!(next_batch_keys(2048, 80_000, slow), 1024);
+        assert_eq!(next_batch_keys(256, 10_000, slow), 256);
+        assert_eq!(next_batch_keys(512, 256 << 10, fast), 512);
+        assert_eq!(next_batch_keys(0, 0, fast), 256);
     }
 }

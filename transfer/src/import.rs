@@ -12,16 +12,17 @@ use futures::stream::FuturesUnordered;
 use quorate_client::ClientError;
 use quorate_types::{Effect, Reason, Timestamp};
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use super::Observer;
+use super::batch::{BATCH_INITIAL_KEYS, next_batch_keys};
 use super::content::{Content, Write};
 use super::error::{TransferError, is_final};
 use super::source::{self, ImportOptions, Item, SkipKind, SourceEvent};
 
 /// Maximum number of keys compared or written concurrently outside of batches.
 const IMPORT_IN_FLIGHT_MAX: usize = 256;
-/// Maximum number of keys in a batch, and of concurrent batches. More would time out on a busy cluster.
-const BATCH_MAX_KEYS: usize = 256;
+/// Maximum number of concurrent batches. More would time out on a busy cluster.
 const BATCHES_IN_FLIGHT_MAX: usize = 2;
 
 /// The outcome for each key of a batch, or `None` if the key must be imported individually.
@@ -109,8 +110,8 @@ pub async fn import<S: Store>(
         Ok(events) => events,
         Err(error) => return (summary, Err(error)),
     };
-    let (batch_keys, in_flight_max) = if store.has_batches() {
-        (BATCH_MAX_KEYS, BATCHES_IN_FLIGHT_MAX)
+    let (mut batch_keys, in_flight_max) = if store.has_batches() {
+        (BATCH_INITIAL_KEYS, BATCHES_IN_FLIGHT_MAX)
     } else {
         (1, IMPORT_IN_FLIGHT_MAX)
     };
@@ -125,7 +126,10 @@ pub async fn import<S: Store>(
                 summary.interrupted = true;
                 open = false;
             }
-            Some(results) = in_flight.next(), if !in_flight.is_empty() => {
+            Some((results, next_keys)) = in_flight.next(), if !in_flight.is_empty() => {
+                if store.has_batches() {
+                    batch_keys = next_keys;
+                }
                 for (name, result) in results {
                     if let Err(error) = record_outcome(&mut summary, observer, name, result) {
                         open = false;
@@ -136,7 +140,7 @@ pub async fn import<S: Store>(
             count = events.recv_many(&mut received, batch_keys), if open && in_flight.len() < in_flight_max => {
                 open = count > 0;
                 let items = received.drain(..).filter_map(|event| item_of(event, &mut summary, observer));
-                in_flight.push(transfer(store, items.collect(), &slots));
+                in_flight.push(timed_transfer(store, items.collect(), &slots));
             }
         }
     }
@@ -175,6 +179,22 @@ fn item_of(
         SourceEvent::Notice(text) => observer.notice(&text),
     }
     None
+}
+
+/// Runs [`transfer`], and also returns the key limit of the next batch.
+async fn timed_transfer<S: Store>(
+    store: &S,
+    items: Vec<Item>,
+    slots: &Semaphore,
+) -> (Vec<(String, Result<KeyOutcome, ClientError>)>, usize) {
+    let item_bytes = |item: &Item| item.key.len() + item.content.size_bytes() as usize;
+    let (keys, size_bytes) = (items.len(), items.iter().map(item_bytes).sum());
+    let started = Instant::now();
+    let results = transfer(store, items, slots).await;
+    (
+        results,
+        next_batch_keys(keys, size_bytes, started.elapsed()),
+    )
 }
 
 /// Imports items as a batch, and the rest individually, each in one of `slots`. Returns results by name.

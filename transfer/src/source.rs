@@ -26,7 +26,7 @@ const IMPORT_BUDGET_BYTES: usize = 64 << 20;
 /// Bytes per semaphore permit, chosen so that permit counts fit the semaphore.
 const BUDGET_UNIT_BYTES: usize = 1024;
 /// Maximum number of items to read ahead.
-const ITEMS_AHEAD_MAX: usize = 2048;
+const ITEMS_AHEAD_MAX: usize = 4096;
 
 /// The source and options of an import.
 #[derive(Clone, Debug)]
