@@ -186,7 +186,7 @@ async fn run_slot<C: Connection>(
     loop {
         let started = match due {
             Some(due) => {
-                sleep_until(due).await;
+                sleep_until(due.min(window.until)).await;
                 due
             }
             None => Instant::now(),
@@ -296,6 +296,14 @@ mod tests {
             .await
             .unwrap();
         assert!((990..=1010).contains(&report.ops), "{report:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_slots_do_not_lower_the_reported_rate() {
+        let report = run(&target(1, false), &options(8, 64, Some(100.0)))
+            .await
+            .unwrap();
+        assert!((99.0..101.0).contains(&report.ops_per_second), "{report:?}");
     }
 
     #[tokio::test(start_paused = true)]
