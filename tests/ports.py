@@ -3,10 +3,10 @@
 import random
 import socket
 
-CLAIMS = []
+CLAIMS: list[socket.socket] = []
 
 
-def free_ports(count):
+def free_ports(count: int) -> list[int]:
     ports = []
     for port in random.sample(range(12_000, 32_000), 20_000):
         claim = socket.socket(type=socket.SOCK_DGRAM)

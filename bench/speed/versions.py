@@ -8,36 +8,28 @@ One cluster is idle while the other is measured. The medians of the rounds are c
 with the same profile.
 """
 
-import argparse
-
-from eventual import Cluster
-from planes import bench, compare
+from harness.arguments import executable, rounds_parser
+from harness.cluster import local_cluster
+from harness.load import Load, compare
 
 KEYSPACE = "versions"
-LOADS = [("put, 64 unary", "put", 64, 1), ("put, 256 in flight", "put", 4, 64), ("get, 64 unary", "get", 64, 1)]
+LOADS = [
+    ("put, 64 unary", "put", 64, 1),
+    ("put, 256 in flight", "put", 4, 64),
+    ("get, 64 unary", "get", 64, 1),
+]
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("old")
-    parser.add_argument("new")
-    parser.add_argument("--seconds", type=int, default=4, help="duration of each measurement")
-    parser.add_argument("--rounds", type=int, default=5)
+def main() -> None:
+    parser = rounds_parser(__doc__, seconds=4, rounds=5)
+    parser.add_argument("new", type=executable)
     options = parser.parse_args()
-    clusters = {}
-    try:
-        for name in ("old", "new"):
-            clusters[name] = Cluster(getattr(options, name), options.seconds)
-            clusters[name].run(clusters[name].nodes, ["keyspace", "create", KEYSPACE, "--mode", "strong"])
-        for load, workload, clients, depth in LOADS:
-            kinds = {
-                name: lambda cluster=cluster: bench(cluster, KEYSPACE, workload, clients, depth)
-                for name, cluster in clusters.items()
-            }
-            compare(load, options.rounds, kinds)
-    finally:
-        for cluster in clusters.values():
-            cluster.stop()
+    with local_cluster(options.binary, client=options.new) as old, local_cluster(options.new) as new:
+        for cluster in (old, new):
+            cluster.create(KEYSPACE, "--mode", "strong")
+        for name, workload, clients, depth in LOADS:
+            load = Load(options.seconds, workload, clients, depth, KEYSPACE)
+            compare(name, options.rounds, {"old": load.on(old), "new": load.on(new)})
 
 
 if __name__ == "__main__":

@@ -1,0 +1,68 @@
+"""A temporary three-node etcd cluster, and etcd's `benchmark` tool."""
+
+import base64
+import json
+import re
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+
+from ports import free_ports
+
+from harness.cluster import LOCAL_HTTP
+from harness.processes import BenchmarkError, background, output_of, wait_until
+
+NODES = 3
+CLIENTS = 64
+CONNECTIONS = 8
+VALUE_BYTES = 256
+READ_KEY = "read"
+PUTS = ["put", "--key-size=16", f"--val-size={VALUE_BYTES}", "--key-space-size=10000"]
+READS = ["range", READ_KEY, "--consistency=l"]
+
+
+@contextmanager
+def local_etcd(binary: str) -> Iterator[list[str]]:
+    """Starts etcd with default settings on free loopback ports, and yields its client endpoints."""
+    endpoints = [f"127.0.0.1:{port}" for port in free_ports(NODES)]
+    peers = [f"http://127.0.0.1:{port}" for port in free_ports(NODES)]
+    members = ",".join(f"node-{node}={peer}" for node, peer in enumerate(peers))
+    with tempfile.TemporaryDirectory(prefix="quorate-speed-") as directory, ExitStack() as stack:
+        for node, peer in enumerate(peers):
+            client = f"http://{endpoints[node]}"
+            command = [binary, "--name", f"node-{node}", "--data-dir", f"{directory}/{node}"]
+            command += ["--listen-client-urls", client, "--advertise-client-urls", client]
+            command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
+            command += ["--initial-cluster", members, "--log-level", "error"]
+            # A graceful stop would wait for seconds to hand over leadership.
+            stack.callback(stack.enter_context(background(command)).kill)
+        yield endpoints
+
+
+def prepare(endpoints: Sequence[str]) -> None:
+    """Waits until every endpoint has accepted a put of the key that `READS` reads."""
+    fields = {"key": READ_KEY.encode(), "value": bytes(VALUE_BYTES)}
+    body = json.dumps({name: base64.b64encode(data).decode() for name, data in fields.items()})
+
+    def put(endpoint: str) -> bool:
+        try:
+            LOCAL_HTTP.open(f"http://{endpoint}/v3/kv/put", body.encode(), timeout=5).close()
+        except OSError:
+            return False
+        return True
+
+    wait_until("etcd's API to accept a put", lambda: all(map(put, endpoints)), 30)
+
+
+def benchmark(tool: str, endpoints: Sequence[str], workload: Sequence[str], requests: int) -> float:
+    """Runs `PUTS` or `READS`, and returns the requests per second."""
+    options = [f"--endpoints={','.join(endpoints)}", f"--conns={CONNECTIONS}", f"--clients={CLIENTS}"]
+    return parse_rate(output_of([tool, *options, *workload, f"--total={requests}"]))
+
+
+def parse_rate(report: str) -> float:
+    """Reads the tool's report. Raises `BenchmarkError` for failed requests, which its exit code omits."""
+    rate = re.search(r"Requests/sec:\s*([\d.]+)", report)
+    if rate is None or "Error distribution" in report:
+        raise BenchmarkError(f"etcd's benchmark failed: {report[-500:].strip()}")
+    return float(rate[1])

@@ -1,0 +1,1 @@
+"""The measurements, tables and plot of `goals.py`."""

@@ -1,0 +1,93 @@
+"""The rows of the table and their goals, grouped by the measurement that produces them."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from report import measurements, ycsb
+from report.settings import Settings
+from report.table import BASELINE, CURRENT, ETCD, Figures, Row
+
+Measurement = Callable[[str, Settings], Figures]
+
+
+@dataclass(frozen=True)
+class Group:
+    """The measurement for each store, and the rows that show its figures."""
+
+    stores: dict[str, Measurement]
+    rows: list[Row]
+
+
+def _both(measurement: Measurement) -> dict[str, Measurement]:
+    return {CURRENT: measurement, BASELINE: measurement}
+
+
+GROUPS = {
+    "eventual": Group(
+        _both(measurements.eventual_puts),
+        [
+            Row("linearizable puts/s", "strong"),
+            Row("`eventual:one` puts/s, `mixed` keyspace", "mixed"),
+            Row("… relative to linearizable", "mixed", per="strong", at_least=1),
+            Row("… p99 absorption lag, upper bound in s", "lag"),
+            Row("… s from the last put until the overlay is empty", "backlog"),
+            Row("`eventual:one` puts/s, `eventual` keyspace", "eventual"),
+            Row("… relative to linearizable", "eventual", per="strong", at_least=1.5),
+        ],
+    ),
+    "ranges": Group(
+        _both(measurements.many_ranges),
+        [
+            Row("puts/s, `hash(16)`", "hash(16)"),
+            Row("… relative to one range", "hash(16)", per="ordered", at_least=0.85),
+            Row("puts/s, `hash(256)`", "hash(256)"),
+            Row("… relative to one range", "hash(256)", per="ordered", at_least=0.4),
+        ],
+    ),
+    "writes": Group(
+        _both(measurements.write_amplification),
+        [
+            Row("puts/s, 10 million random keys", "rate"),
+            Row("… bytes written per put and replica", "bytes", at_most=2000),
+            Row("… in the first tenth of the run", "first"),
+            Row("… in the last tenth", "last"),
+        ],
+    ),
+    "transfer": Group(
+        _both(measurements.transfer),
+        [
+            Row("`import`, rows/s", "import"),
+            Row("… relative to the baseline", "import", per_store=BASELINE, at_least=5),
+            Row("`export`, s", "export"),
+            Row("… relative to `scan`", "export", per="scan", at_most=2),
+        ],
+    ),
+    "memory": Group(
+        _both(measurements.idle_memory), [Row("memory per idle range, KB", "kilobytes", at_most=64)]
+    ),
+    "etcd": Group(
+        {**_both(measurements.etcd_api), ETCD: measurements.etcd_itself},
+        [
+            Row("etcd's benchmark, puts/s", "puts"),
+            Row("… relative to etcd", "puts", per_store=ETCD, at_least=3),
+            Row("etcd's benchmark, linearizable reads/s", "reads"),
+            Row("… relative to etcd", "reads", per_store=ETCD, at_least=1.8),
+        ],
+    ),
+    "join": Group(
+        _both(measurements.joining_node),
+        [
+            Row("p99 of puts while a node joins, ms", "joining"),
+            Row("… relative to before", "joining", per="calm", at_most=3),
+        ],
+    ),
+    "ycsb": Group(
+        _both(ycsb.throughput),
+        [
+            Row(f"YCSB {workload}, `{level}`, requests/s", f"{workload} {level}")
+            for workload in ycsb.WORKLOADS
+            for level in ycsb.LEVELS
+        ],
+    ),
+    "plot": Group({CURRENT: ycsb.curves}, []),
+}

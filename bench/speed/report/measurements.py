@@ -1,0 +1,178 @@
+"""One round of each performance goal, on a new cluster of the given server binary."""
+
+import filecmp
+import json
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import grow
+import idle
+from harness import etcd
+from harness.cluster import Cluster, local_cluster
+from harness.load import Load
+from harness.processes import BenchmarkError, memory_bytes, wait_until, written_bytes
+from planes import lag_p99, overlay_rows
+from report.settings import Settings
+from report.table import Figures
+
+RANDOM_KEYS = 10_000_000
+WRITE_INTERVALS = 10
+READ_REPETITIONS = 3
+JOIN_RANGES = 16
+# A join counts as complete when the node holds this much of an equal share.
+JOINED_SHARE = 0.8
+# etcd's tool takes a number of requests, not a duration.
+ETCD_REQUESTS_PER_SECOND = 10_000
+
+
+def eventual_puts(server: str, settings: Settings) -> Figures:
+    """Compares puts at eventual:one with linearizable puts."""
+    results = {}
+    for mode, level in [("mixed", "linearizable"), ("eventual", "eventual:one"), ("mixed", "eventual:one")]:
+        # Background work for one load must not slow down the next.
+        with settings.cluster(server) as cluster:
+            cluster.create(mode, "--mode", mode)
+            results[mode, level] = Load(settings.seconds, keyspace=mode, level=level).run(cluster)
+            if (mode, level) == ("mixed", "eventual:one"):
+                backlog_seconds = wait_until("absorption", lambda: overlay_rows(cluster) == 0)
+                lag_seconds = lag_p99(cluster)
+    strong, eventual, mixed = (result.per_second for result in results.values())
+    return {
+        "strong": strong,
+        "mixed": mixed,
+        "eventual": eventual,
+        "lag": lag_seconds,
+        "backlog": backlog_seconds,
+        "errors": sum(result.errors for result in results.values()),
+    }
+
+
+def _replicas(cluster: Cluster, keyspace: str) -> list[dict[str, Any]]:
+    return [replica for one in cluster.ranges(keyspace) for replica in one["replicas"]]
+
+
+def many_ranges(server: str, settings: Settings) -> Figures:
+    """Measures linearizable puts over 1, 16 and 256 ranges."""
+    figures = {"errors": 0.0}
+    for partitioning in ("ordered", "hash(16)", "hash(256)"):
+        with settings.cluster(server) as cluster:
+            cluster.create("ranges", "--partitioning", partitioning, "--split", "by-hand")
+            # Let the new ranges settle after their elections.
+            time.sleep(settings.seconds / 2)
+            result = Load(settings.seconds, keyspace="ranges").run(cluster)
+        figures[partitioning] = result.per_second
+        figures["errors"] += result.errors
+    return figures
+
+
+def write_amplification(server: str, settings: Settings) -> Figures:
+    """Measures the bytes written per put and replica, in the whole run and in its first and last tenth."""
+    load = Load(settings.write_seconds / WRITE_INTERVALS, keys=RANDOM_KEYS, warmup=False)
+    results, totals = [], []
+    with settings.cluster(server) as cluster:
+        totals.append(statistics.mean(written_bytes(node.pid) for node in cluster.nodes))
+        for interval in range(WRITE_INTERVALS):
+            # The generator's slots use consecutive seeds, so close seeds would repeat keys.
+            results.append(replace(load, options=("--seed", str(interval << 32))).run(cluster))
+            totals.append(statistics.mean(written_bytes(node.pid) for node in cluster.nodes))
+    if totals[-1] == totals[0]:
+        raise BenchmarkError("no writes were counted: set TMPDIR to a directory on a disk")
+    return {
+        "rate": statistics.mean(result.per_second for result in results),
+        "bytes": (totals[-1] - totals[0]) / sum(result.requests for result in results),
+        "first": (totals[1] - totals[0]) / results[0].requests,
+        "last": (totals[-1] - totals[-2]) / results[-1].requests,
+        "errors": sum(result.errors for result in results),
+    }
+
+
+def transfer(server: str, settings: Settings) -> Figures:
+    """Times the binary's own import, scan and export, and checks that the export equals the input."""
+    with local_cluster(server) as cluster:
+        source, target = cluster.dir / "in.jsonl", cluster.dir / "out.jsonl"
+        with source.open("w", encoding="utf-8") as file:
+            for number in range(settings.import_rows):
+                value = json.dumps({"name": f"user-{number}", "age": number % 90})
+                print(f'{{"key":"user/{number:012}","value":{json.dumps(value)}}}', file=file)
+
+        def seconds(*arguments: str) -> float:
+            with (cluster.dir / "stdout").open("wb") as output:
+                began = time.monotonic()
+                subprocess.run(cluster.command(*arguments, output="text"), stdout=output, check=True)
+                return time.monotonic() - began
+
+        rate = settings.import_rows / seconds("import", str(source))
+        scans, exports = [], []
+        for _ in range(READ_REPETITIONS):
+            target.unlink(missing_ok=True)
+            scans.append(seconds("scan"))
+            exports.append(seconds("export", "--to", str(target)))
+        if not filecmp.cmp(source, target, shallow=False):
+            raise BenchmarkError("the export differs from the imported file")
+    return {"import": rate, "scan": statistics.median(scans), "export": statistics.median(exports)}
+
+
+def idle_memory(server: str, settings: Settings) -> Figures:
+    """Measures the resident memory that an empty replica adds to a node, in kilobytes."""
+    with settings.cluster(server) as cluster:
+        before = statistics.mean(memory_bytes(node.pid) for node in cluster.nodes)
+        ranges = max(idle.add_ranges(cluster, settings.idle_ranges, "strong"))
+        time.sleep(min(idle.SECONDS, 2 * settings.seconds))
+        after = statistics.mean(memory_bytes(node.pid) for node in cluster.nodes)
+    return {"kilobytes": (after - before) / ranges / 1e3}
+
+
+def etcd_api(server: str, settings: Settings) -> Figures:
+    """Runs etcd's benchmark against Quorate."""
+    with settings.cluster(server) as cluster:
+        return _etcd_benchmark(cluster.etcd_endpoints, settings)
+
+
+def etcd_itself(server: str, settings: Settings) -> Figures:
+    """Runs etcd's benchmark against etcd."""
+    with etcd.local_etcd(server) as endpoints:
+        return _etcd_benchmark(endpoints, settings)
+
+
+def _etcd_benchmark(endpoints: Sequence[str], settings: Settings) -> Figures:
+    etcd.prepare(endpoints)
+    requests = round(settings.seconds * ETCD_REQUESTS_PER_SECOND)
+    return {
+        "puts": etcd.benchmark(settings.etcd_benchmark, endpoints, etcd.PUTS, requests),
+        "reads": etcd.benchmark(settings.etcd_benchmark, endpoints, etcd.READS, requests),
+    }
+
+
+def joining_node(server: str, settings: Settings) -> Figures:
+    """Measures the p99 of puts before a fourth node joins, and while it receives its replicas."""
+    keys = settings.join_megabytes * 10**6 // grow.VALUE_BYTES
+    with settings.cluster(server) as cluster:
+        cluster.create(grow.KEYSPACE, "--split", "by-hand")
+        for index in range(1, JOIN_RANGES):
+            cluster.run("range", "split", f"bench/{keys * index // JOIN_RANGES:012}", keyspace=grow.KEYSPACE)
+        scenario = grow.Scenario(
+            cluster,
+            keys,
+            round_seconds=settings.seconds,
+            log=lambda line: print(f"    {line}", file=sys.stderr),
+        )
+        scenario.load()
+        wait_until("absorption", lambda: overlay_rows(cluster) == 0)
+        calm = scenario.phase("calm")
+        with cluster.join(4):
+            # Rounds before the first move or after the last would lower the median.
+            wait_until(
+                "the first move",
+                lambda: any(one["node"] == 4 for one in _replicas(cluster, grow.KEYSPACE)),
+                grow.PHASE_MAX_SECONDS,
+            )
+            joining = scenario.phase(
+                "joining", lambda: grow.shares(scenario.held()).get(4, 0) >= JOINED_SHARE, rounds_min=1
+            )
+            scenario.check()
+    return {"calm": calm, "joining": joining, "errors": scenario.errors}

@@ -1,0 +1,81 @@
+"""Formats the rounds of measurements as a Markdown table. Ratios are computed within each round."""
+
+import statistics
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+# The numbers of one measurement, by name. `errors` counts failed requests.
+Figures = dict[str, float]
+# The figures of each store that was measured in one round.
+Round = dict[str, Figures]
+
+CURRENT, BASELINE, ETCD = "this build", "baseline", "etcd"
+NOT_MEASURED = "not measured"
+HEADER = [f"| measurement | {CURRENT} | {BASELINE} | {ETCD} | goal |", "| --- | --- | --- | --- | --- |"]
+
+
+@dataclass(frozen=True)
+class Row:
+    """A figure, or its ratio to another figure (`per`) or to that of another store (`per_store`)."""
+
+    title: str
+    figure: str
+    per: str | None = None
+    per_store: str | None = None
+    at_least: float | None = None
+    at_most: float | None = None
+
+    @property
+    def unit(self) -> str:
+        return "x" if self.per or self.per_store else ""
+
+    def values(self, rounds: Sequence[Round], store: str) -> list[float]:
+        """Returns the row's value in each round that has all the figures it needs."""
+        divisor = self.per_store or store
+        return [
+            one[store][self.figure] / (one[divisor][self.per or self.figure] if self.unit else 1)
+            for one in rounds
+            if store in one and divisor in one
+        ]
+
+    def cell(self, rounds: Sequence[Round], store: str) -> str:
+        """Formats the median, with the lowest and highest value if they differ."""
+        values = self.values(rounds, store)
+        if not values:
+            return NOT_MEASURED
+        low, high = _number(min(values)), _number(max(values))
+        return _number(statistics.median(values)) + self.unit + (f" ({low} to {high})" if low != high else "")
+
+    def goal(self, rounds: Sequence[Round]) -> str:
+        """Formats the goal, and whether the median of the current build meets it."""
+        values = self.values(rounds, CURRENT)
+        median = statistics.median(values or [0])
+        if self.at_least is not None:
+            goal, is_met = f"at least {self.at_least:,g}", median >= self.at_least
+        elif self.at_most is not None:
+            goal, is_met = f"at most {self.at_most:,g}", median <= self.at_most
+        else:
+            return ""
+        verdict = ": met" if is_met else ": **missed**"
+        return goal + self.unit + (verdict if values else "")
+
+
+def lines(rows: Sequence[Row], rounds: Sequence[Round], stores: Sequence[str]) -> Iterator[str]:
+    """Yields the rows for `stores`, and one more row if requests failed."""
+    columns = (CURRENT, BASELINE, ETCD)
+    for row in rows:
+        cells = [
+            row.cell(rounds, store) if store in stores and store != row.per_store else "" for store in columns
+        ]
+        yield f"| {row.title} | {' | '.join(cells)} | {row.goal(rounds)} |"
+    errors = [sum(one.get(store, {}).get("errors", 0) for one in rounds) for store in columns]
+    if any(errors):
+        cells = [f"{total:,.0f}" if total else "" for total in errors]
+        yield f"| failed requests in these loads | {' | '.join(cells)} | |"
+
+
+def _number(value: float) -> str:
+    """Rounds to three significant digits, and at most two decimal places."""
+    if value >= 100:
+        return f"{float(f'{value:.3g}'):,.0f}"
+    return f"{value:.1f}" if value >= 10 else f"{value:.2f}"
