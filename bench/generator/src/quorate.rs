@@ -1,10 +1,12 @@
 //! Quorate as a benchmark target, using unary calls or one stream per client.
 
+use bytes::Bytes;
 use futures::future::LocalBoxFuture;
+use parking_lot::Mutex;
 use quorate_client::{
-    self as client, Client, ClientError, ReadOptions, ScanOptions, Txn, WriteOptions,
+    self as client, Client, ClientError, ReadOptions, SESSION_BEGIN, ScanOptions, Txn, WriteOptions,
 };
-use quorate_types::Ladder;
+use quorate_types::{Ladder, Level};
 
 use super::target::{Connection, Operation, Target};
 use super::{BenchError, LoadOptions, Report};
@@ -50,6 +52,8 @@ pub struct QuorateConnection {
     client: Client,
     read: ReadOptions,
     write: WriteOptions,
+    /// At level `session`, the tokens of the sessions that have no request in flight.
+    idle_sessions: Option<Mutex<Vec<Bytes>>>,
 }
 
 impl Target for QuorateTarget {
@@ -65,7 +69,10 @@ impl Target for QuorateTarget {
             client: number,
             problem: error.to_string(),
         })?;
+        let mut rungs = self.read.iter().flat_map(Ladder::rungs);
+        let has_sessions = rungs.any(|rung| rung.level == Level::Session);
         Ok(QuorateConnection {
+            idle_sessions: has_sessions.then(Mutex::default),
             client: match depth {
                 0 | 1 => client,
                 _ => Client::clone(&client.pipeline()),
@@ -85,33 +92,46 @@ impl Target for QuorateTarget {
 }
 
 impl QuorateConnection {
-    async fn execute(&self, operation: Operation) -> Result<bool, ClientError> {
+    /// Returns whether the request found its keys, and the new session token.
+    async fn execute(
+        &self,
+        operation: Operation,
+        token: &Bytes,
+    ) -> Result<(bool, Bytes), ClientError> {
+        let read = || ReadOptions {
+            token: token.clone(),
+            ..self.read.clone()
+        };
+        let write = || WriteOptions {
+            token: token.clone(),
+            ..self.write.clone()
+        };
         match operation {
             Operation::Put { key, value } => {
-                let written = self.client.put_with(key, value, self.write.clone());
-                written.await.map(|_| true)
+                let written = self.client.put_with(key, value, write()).await?;
+                Ok((true, written.receipt.session_token))
             }
             Operation::Get { key } => {
-                let response = self.client.get_with(key, self.read.clone()).await?;
-                Ok(response.entry.is_some())
+                let response = self.client.get_with(key, read()).await?;
+                Ok((response.entry.is_some(), response.receipt.session_token))
             }
             Operation::Scan { start, rows } => {
                 let options = ScanOptions {
                     start,
                     limit: rows,
-                    read: self.read.clone(),
+                    read: read(),
                     ..ScanOptions::default()
                 };
                 let page = self.client.scan(options).await?;
-                Ok(!page.entries.is_empty())
+                Ok((!page.entries.is_empty(), page.receipt.session_token))
             }
             Operation::Txn { puts } => {
                 let puts = puts.into_iter();
                 let txn = puts.fold(Txn::default(), |txn, (key, value)| {
                     txn.then(client::Operation::put(key, value))
                 });
-                let response = self.client.txn(txn, self.write.clone());
-                response.await.map(|response| response.succeeded)
+                let response = self.client.txn(txn, write()).await?;
+                Ok((response.succeeded, response.receipt.session_token))
             }
         }
     }
@@ -119,9 +139,20 @@ impl QuorateConnection {
 
 impl Connection for QuorateConnection {
     async fn perform(&self, operation: Operation) -> Result<(), String> {
-        match self.execute(operation).await {
-            Ok(true) => Ok(()),
-            Ok(false) => Err("key not found (`--load always` writes the keys)".to_owned()),
+        let sessions = self.idle_sessions.as_ref();
+        let token = sessions.map_or_else(Bytes::new, |idle| {
+            idle.lock().pop().unwrap_or(SESSION_BEGIN)
+        });
+        let result = self.execute(operation, &token).await;
+        if let Some(idle) = sessions {
+            idle.lock().push(match &result {
+                Ok((_, next)) if !next.is_empty() => next.clone(),
+                Ok(_) | Err(_) => token,
+            });
+        }
+        match result {
+            Ok((true, _)) => Ok(()),
+            Ok((false, _)) => Err("key not found (`--load always` writes the keys)".to_owned()),
             Err(error) => Err(error.to_string()),
         }
     }
