@@ -20,6 +20,7 @@ mod lasting_faults;
 mod liveness;
 mod message;
 mod node;
+mod obligations;
 mod plan;
 mod receipts;
 mod regions;

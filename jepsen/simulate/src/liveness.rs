@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use crate::node::{Process, node_index};
 use crate::request::{Level, PROBE_KEY, encode_key, get_request, put_request};
 use crate::situations::Situation;
+use crate::workload::Workload;
 use crate::world::{DEFAULT_KEYSPACE, World};
 
 /// Time without changes that the cluster gets for failure detection and elections.
@@ -118,7 +119,12 @@ impl World {
             (Instant::now(), self.cluster_state(), self.catalog_epochs());
         self.trace
             .line(|| format!("liveness check: {}", describe(&state)));
-        let workloads = self.plan.workloads.iter().filter(|it| it.keeps_values());
+        // A put under a unique index depends on all ranges of its keyspace.
+        let workloads = self
+            .plan
+            .workloads
+            .iter()
+            .filter(|it| it.keeps_values() && **it != Workload::Unique);
         let keyspaces = workloads
             .take(1)
             .map(|it| it.keyspace())
@@ -197,22 +203,7 @@ impl World {
             let (range, _) = view.route(&encode_key(PROBE_KEY));
             let replicas: Vec<usize> = range.replicas.iter().copied().map(node_index).collect();
             let placement = (range.id, replicas.clone());
-            // A replica that missed a split or merge has no state of the new range until the leader sends it.
-            let is_cut_off = state.stalled.contains(&node)
-                || replicas.iter().any(|it| !state.is_connected(node, *it));
-            let lacks_state = || {
-                !process.eventual.is_filled(range.id)
-                    || process
-                        .raft
-                        .group(range.id)
-                        .is_none_or(|it| it.closed().is_none())
-            };
-            let awaits_state = is_cut_off
-                && !range.lineage.ancestors.is_empty()
-                && replicas.contains(&node)
-                && lacks_state();
-            if awaits_state
-                || *agreed.get_or_insert(placement.clone()) != placement
+            if *agreed.get_or_insert(placement.clone()) != placement
                 || range.lineage.is_changing()
                 || !range.has_no_pending_move()
             {
@@ -224,7 +215,7 @@ impl World {
                 .is_some_and(|it| it.is_quiesced());
             self.reach_if(is_idle, Situation::IdleRangeProbed);
             for (level, service) in levels(view.options.mode, replicas.len()) {
-                let obligation = state.obligation(node, &replicas, service);
+                let obligation = self.obligation(state, node, range, service);
                 // A transaction that waits for another range holds back the closed timestamp.
                 let may_wait = service == Service::BoundedRead && view.ranges.len() > 1;
                 if obligation != Obligation::Optional && !may_wait {
@@ -335,10 +326,9 @@ impl World {
             if ranges.is_empty() || !is_current || !is_settled || state.stalled.contains(&node) {
                 continue;
             }
-            let obligations = ranges.iter().map(|range| {
-                let replicas: Vec<usize> = range.replicas.iter().copied().map(node_index).collect();
-                state.obligation(node, &replicas, Service::LinearizableRead)
-            });
+            let obligations = ranges
+                .iter()
+                .map(|range| self.obligation(state, node, range, Service::LinearizableRead));
             let obligations: Vec<Obligation> = obligations.collect();
             let (gateway, name) = (&process.gateway, node + 1);
             match gateway.ready().and_then(|()| gateway.check_linearizable()) {

@@ -87,6 +87,23 @@ impl Exchange<'_> {
         }
     }
 
+    /// How long ago the snapshot of a read can have been chosen. A request may name an earlier one.
+    fn snapshot_age_max(&self) -> Duration {
+        match self.request {
+            Request::Scan(v1::ScanRequest {
+                at_revision,
+                page_token,
+                ..
+            })
+            | Request::Query(v1::QueryRequest {
+                at_revision,
+                page_token,
+                ..
+            }) if *at_revision > 0 || !page_token.is_empty() => Duration::MAX,
+            _ => self.started.elapsed(),
+        }
+    }
+
     /// The dot of an acknowledged write of the eventual store.
     fn dot(&self) -> Option<Dot> {
         match self.result.as_ref().ok()? {
@@ -99,11 +116,11 @@ impl Exchange<'_> {
 }
 
 /// The receipt must name a level that was requested, and meet that level's own bound. The snapshot of a
-/// scan ages during the request's `latency`.
+/// scan may be older than the bound by `allowance`.
 fn check_level(
     requested: &v1::Consistency,
     receipt: &v1::Receipt,
-    latency: Duration,
+    allowance: Duration,
 ) -> Result<(), String> {
     let name = |rung: &v1::Rung| {
         format_level(&v1::Rung {
@@ -118,8 +135,12 @@ fn check_level(
             name(&level)
         ));
     }
-    let bound_ms = u64::from(level.staleness_max_ms) + latency.as_millis() as u64;
-    if level.level() == v1::Level::Bounded && receipt.staleness_ms.is_none_or(|ms| ms > bound_ms) {
+    let bound_ms = u128::from(level.staleness_max_ms) + allowance.as_millis();
+    if level.level() == v1::Level::Bounded
+        && receipt
+            .staleness_ms
+            .is_none_or(|ms| u128::from(ms) > bound_ms)
+    {
         return Err(format!(
             "staleness {:?} ms exceeds the bound",
             receipt.staleness_ms
@@ -158,7 +179,7 @@ impl World {
         self.reach_if(receipt.replayed, Situation::RetryDeduplicated);
         self.reach_if(receipt.rung > 0, Situation::LadderFellBack);
         self.reach_if(!receipt.stand_ins.is_empty(), Situation::StandInCounted);
-        check_level(requested, receipt, exchange.started.elapsed())?;
+        check_level(requested, receipt, exchange.snapshot_age_max())?;
         self.check_copies(exchange, keyspace, receipt)?;
         if let (Request::Get(get), Ok(Response::Get(got))) = (exchange.request, exchange.result) {
             self.reach_if(!got.siblings.is_empty(), Situation::SiblingsRead);

@@ -270,6 +270,11 @@ impl World {
         self.members[at].lock().clock.clone()
     }
 
+    /// Whether a node has begun to start, and does not serve clients yet.
+    pub(crate) fn is_starting(&self, at: usize) -> bool {
+        self.members[at].lock().starting.is_some()
+    }
+
     /// A node's process, if it is running.
     pub(crate) fn process(&self, at: usize) -> Option<Process> {
         self.members[at].lock().process.clone()

@@ -159,6 +159,13 @@ pub(super) async fn finish_quota(world: &World) -> Option<()> {
     for bytes in [free + 1, free] {
         let put = padded_put(keyspace, key, 0, bytes, Level::Linearizable);
         let result = world.serve(at, FINAL_READ_TIMEOUT, Request::Put(put)).await;
+        if result
+            .as_ref()
+            .is_err_and(|it| it.reason == Some(Reason::Overloaded))
+        {
+            // Backpressure rejected it before the quota was checked.
+            return None;
+        }
         if result.is_ok() != (bytes == free) {
             world.report_violation(format!("{keyspace}: miscounted: {free} bytes are free, and a put of {bytes} returned {result:?}"));
         }
