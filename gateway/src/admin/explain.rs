@@ -19,9 +19,6 @@ use crate::state::recent_latencies::RequestKind;
 /// The staleness bound used to represent the `bounded` level.
 const STALENESS_BOUND: Duration = Duration::from_secs(5);
 
-/// A range that has made no progress for this long is no longer in an ordinary election.
-const STALLED_AFTER: Duration = Duration::from_secs(2);
-
 /// One row of the `explain` table: an operation at a level.
 #[derive(Clone, Copy)]
 pub(super) struct LevelQuery {
@@ -124,6 +121,8 @@ pub(super) struct Health {
     pub(super) is_primary: bool,
     /// The local replica has no leader or applies nothing.
     is_stalled: bool,
+    /// The other primaries that report the same.
+    stalled_peers: Vec<NodeId>,
 }
 
 /// Whether a level can be served, and if not, why.
@@ -209,27 +208,43 @@ impl RangeState {
     pub(super) fn commit_availability(&self) -> Availability {
         let majority = self.primaries() / 2 + 1;
         let reachable = self.reachable(false);
+        // For each primary: whether it is stalled, and the primaries that it is connected to.
         let peers = self.health.peer_connections.iter();
         let mut views: Vec<_> = peers
-            .map(|(_, nodes)| self.eligible(nodes, false))
+            .map(|(peer, nodes)| {
+                (
+                    self.health.stalled_peers.contains(peer),
+                    self.eligible(nodes, false),
+                )
+            })
             .collect();
+        if self.health.is_primary {
+            views.push((self.health.is_stalled, reachable.clone()));
+        }
+        // The only primary with a majority cannot be elected if its log is outdated.
+        let may_commit = views
+            .iter()
+            .any(|(is_stalled, nodes)| !is_stalled && self.durable_count(nodes) >= majority);
+        let replicas = views
+            .into_iter()
+            .map(|(_, nodes)| nodes)
+            .max_by_key(|it| self.durable_count(it));
+        let mut availability =
+            self.durable_availability(replicas.unwrap_or_default(), majority, "replicas");
         // The leader may be a primary that is reached through a relay. The local replica then lags, and
         // its state says nothing about requests.
         let has_relay = self.routable() != reachable;
-        if self.health.is_primary {
-            views.push(reachable.clone());
-        }
-        let replicas = views.into_iter().max_by_key(|it| self.durable_count(it));
-        let replicas = replicas.unwrap_or_default();
-        let mut availability = self.durable_availability(replicas, majority, "replicas");
-        if availability.problem.is_some() || has_relay {
+        if availability.problem.is_some() || has_relay && may_commit {
             return availability;
         }
-        if let Some(leader) = self.leader.filter(|it| !reachable.contains(it)) {
+        if let Some(leader) = self
+            .leader
+            .filter(|it| !has_relay && !reachable.contains(it))
+        {
             availability.problem = Some(format!(
                 "the leader, node {leader}, is unreachable: a new leader is being elected"
             ));
-        } else if self.health.is_stalled {
+        } else if self.health.is_stalled || !may_commit {
             let problem = "the range is stalled: it has no leader or is not committing entries";
             availability.problem = Some(problem.to_owned());
         }
@@ -415,8 +430,13 @@ impl Gateway {
             .map(|peer| (*peer, self.node().connected_to(*peer, &nodes)));
         let health = Health {
             peer_connections: peer_connections.collect(),
+            stalled_peers: replicas
+                .iter()
+                .copied()
+                .filter(|it| self.node().is_stalled_at(*it, range))
+                .collect(),
             is_primary: replicas.contains(&local_id),
-            is_stalled: !is_bypassed && group.is_some_and(|it| it.stalled_for() >= STALLED_AFTER),
+            is_stalled: !is_bypassed && group.is_some_and(|it| it.is_stalled()),
             slow_disks,
         };
         RangeState {

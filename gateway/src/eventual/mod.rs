@@ -551,8 +551,12 @@ impl Gateway {
         context: &Context,
         request: impl Fn() -> Request,
     ) -> Result<v1::GetResponse, GatewayError> {
+        let quorum = Quorum {
+            copies: read.copies,
+            strict: false,
+        };
         if let Some(response) = self
-            .forward_read(key_ref.range, context, read.copies, request)
+            .forward_read(key_ref.range, context, quorum, request)
             .await?
         {
             return Ok(response);

@@ -37,18 +37,14 @@ pub(crate) enum ResendPolicy {
 }
 
 impl Gateway {
-    /// Forwards a read that merges `copies` views to a coordinator; `None`: serve it locally.
+    /// Forwards a read to a coordinator; `None`: serve it locally.
     pub(crate) async fn forward_read<T: OperationResponse>(
         &self,
         range: &RangeView,
         context: &Context,
-        copies: Copies,
+        quorum: Quorum,
         request: impl Fn() -> Request,
     ) -> Result<Option<T>, GatewayError> {
-        let quorum = Quorum {
-            copies,
-            strict: false,
-        };
         // A read has no effect, so lost attempts do not matter.
         let lost = AtomicBool::new(false);
         self.forward_to_coordinator(
@@ -74,7 +70,12 @@ impl Gateway {
         if !range.replicas.iter().any(|it| self.node().is_relayed(*it)) {
             return Ok(None);
         }
-        Box::pin(self.forward_read(range, context, copies, request)).await
+        // Stand-ins serve no pages.
+        let quorum = Quorum {
+            copies,
+            strict: true,
+        };
+        Box::pin(self.forward_read(range, context, quorum, request)).await
     }
 
     /// Forwards the request to a coordinator; `None`: serve it locally. Sets `lost` if a node may have

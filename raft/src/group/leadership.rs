@@ -21,6 +21,8 @@ use tokio::time::Instant;
 use crate::consensus::network::vote_request_from_wire;
 use crate::group::Group;
 
+/// A range that has made no progress for this long is no longer in an ordinary election.
+const STALLED_AFTER: Duration = Duration::from_secs(2);
 /// A member ID that no replica has.
 const NO_MEMBER: u64 = u64::MAX;
 
@@ -49,6 +51,11 @@ struct Progress {
 }
 
 impl Group {
+    /// Whether this replica has made no progress for longer than an election takes.
+    pub fn is_stalled(&self) -> bool {
+        self.stalled_for() >= STALLED_AFTER
+    }
+
     /// How long this replica has had no leader, or has had log entries and applied none of them.
     pub fn stalled_for(&self) -> Duration {
         if self.is_quiesced() {

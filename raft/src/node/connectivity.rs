@@ -24,6 +24,7 @@ struct PeerReport {
     unheard: Vec<u64>,
     unheard_by: Vec<u64>,
     routes: Vec<wire::Route>,
+    stalled_ranges: Vec<u64>,
     is_disk_slow: bool,
 }
 
@@ -39,6 +40,7 @@ impl PeerReports {
             unheard: heartbeat.unheard.clone(),
             unheard_by: heartbeat.unheard_by.clone(),
             routes: heartbeat.routes.clone(),
+            stalled_ranges: heartbeat.stalled_ranges.clone(),
             is_disk_slow: heartbeat.is_disk_slow,
         };
         self.0.write().insert(peer, report);
@@ -75,6 +77,14 @@ impl PeerReports {
             .flat_map(|it| it.unheard.iter().chain(&it.unheard_by))
             .copied()
             .collect()
+    }
+
+    /// The ranges that `peer` reports as stalled.
+    pub(crate) fn stalled_ranges(&self, peer: NodeId) -> Vec<u64> {
+        self.0
+            .read()
+            .get(&peer)
+            .map_or_else(Vec::new, |it| it.stalled_ranges.clone())
     }
 
     /// The routes that `peer` offers to this node.

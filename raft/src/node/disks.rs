@@ -367,6 +367,7 @@ impl Inner {
             unheard: self.unheard_peers(),
             unheard_by: self.inbound.reports.peers_not_hearing(self.node),
             routes: self.routes_for(peer),
+            stalled_ranges: self.stalled_ranges.lock().clone(),
             is_disk_slow: self.is_disk_slow(self.node),
             ..self.heartbeat_timing(peer)
         }

@@ -15,6 +15,8 @@ use crate::node::{Inner, RaftNode};
 
 /// A range that has made no progress for this long raises an alarm.
 const RANGE_ALARM_AFTER: Duration = Duration::from_secs(10);
+/// Maximum number of stalled ranges in a heartbeat.
+const REPORTED_RANGES_MAX: usize = 256;
 /// A task that has failed on every attempt for this long raises an alarm.
 const TASK_ALARM_AFTER: Duration = Duration::from_secs(15);
 /// A failure is forgotten after this long without another attempt, for example after the range moved.
@@ -78,6 +80,13 @@ impl Inner {
             group.check_transfer();
             group.check_progress();
         }
+        let reported = active.iter().filter(|group| {
+            group.is_stalled() && group.is_quorum(|node| self.is_connected_to(node))
+        });
+        *self.stalled_ranges.lock() = reported
+            .take(REPORTED_RANGES_MAX)
+            .map(|it| it.range.0)
+            .collect();
         // Unreachable nodes and stalled disks are already reported as such.
         let mut stalled = active.iter().filter(|group| {
             group.stalled_for() >= RANGE_ALARM_AFTER

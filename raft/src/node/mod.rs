@@ -276,6 +276,8 @@ pub(crate) struct Inner {
     pub(crate) alarms: Alarms,
     disk_health: DiskHealth,
     task_failures: TaskFailures,
+    /// The ranges that heartbeats report as stalled on this node.
+    pub(crate) stalled_ranges: Mutex<Vec<u64>>,
 }
 
 impl std::fmt::Debug for RaftNode {
@@ -374,6 +376,7 @@ impl RaftNode {
                 alarms: Alarms::default(),
                 disk_health: DiskHealth::default(),
                 task_failures: TaskFailures::default(),
+                stalled_ranges: Mutex::default(),
                 options,
                 env,
                 log,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::RwLock;
 use quorate_proto::internal::Route;
-use quorate_types::NodeId;
+use quorate_types::{NodeId, RangeId};
 
 use crate::node::{Inner, RaftNode};
 
@@ -65,11 +65,19 @@ impl Inner {
             relays: Vec::new(),
             disconnected: self.inbound.reports.disconnected(target),
             is_disk_slow: self.is_disk_slow(target),
+            stalled_ranges: self.inbound.reports.stalled_ranges(target),
         })
     }
 }
 
 impl RaftNode {
+    /// Whether `peer` reports that its replica of `range` makes no progress although it reaches a majority.
+    pub fn is_stalled_at(&self, peer: NodeId, range: RangeId) -> bool {
+        self.inner
+            .route_to(peer)
+            .is_some_and(|it| it.stalled_ranges.contains(&range.0))
+    }
+
     /// Whether client requests reach `node` only through relays.
     pub fn is_relayed(&self, node: NodeId) -> bool {
         self.inner.inbound.routes.0.read().contains_key(&node)
