@@ -88,7 +88,8 @@ impl ClusterState {
         // A request can be coordinated by the node itself, or by a replica that it forwards to.
         let reaches = |copies, holders: &[usize]| {
             let mut coordinators = holders.iter().filter(|it| routable.contains(it));
-            self.connected(node, holders) >= copies
+            // A node with a stalled disk runs out of memory for the requests that it coordinates.
+            !self.stalled.contains(&node) && self.connected(node, holders) >= copies
                 || coordinators.any(|it| self.connected(*it, holders) >= copies)
         };
         let all: Vec<usize> = (0..self.nodes).collect();

@@ -6,18 +6,20 @@ use super::{Client, scattered};
 use crate::request::{Level, RequestResult, encode_key, put_request};
 use crate::situations::Situation;
 
-/// An overwrite chooses among this many of the newest keys.
-const RECENT_KEYS: u64 = 12;
+/// This many consecutive writes, of any sessions, go to the same key.
+const WRITES_PER_KEY: i64 = 2;
 
 impl Client {
-    /// Writes a new key, or overwrites or deletes a recent one without reading it. Most keys get at most two
-    /// writes, so the ledger can tell whether the second may replace the first.
+    /// Writes or deletes a key without reading it. Keys get few writes, so the ledger can tell whether one may
+    /// replace another.
     pub(super) async fn overwrite(&mut self) {
         let value = self.value();
-        let (key, level) = match self.rng.below(10) {
-            0..4 => (value, Level::Linearizable),
-            4 => (value, self.eventual()),
-            _ => (value - self.rng.below(RECENT_KEYS) as i64, self.eventual()),
+        let key = value / WRITES_PER_KEY;
+        let level = match self.rng.below(10) {
+            0 => Level::Linearizable,
+            // Nodes that are cut off serve only this level.
+            1..7 if !self.world.plan.corrupts_data() => Level::ONE,
+            _ => self.eventual(),
         };
         if self.rng.percent(90) {
             self.put_in_session(scattered(key), value, level).await;
