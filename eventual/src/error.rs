@@ -42,10 +42,10 @@ pub enum EventualError {
         /// The unreachable primaries.
         missing: Vec<NodeId>,
     },
-    /// The write is stored, but on fewer nodes than the level requires. It may still take effect.
+    /// Fewer nodes acknowledged the write than the level requires. It may still take effect.
     #[error(
-        "the write reached only {stored} of the {required} replicas that the level requires; it is stored, \
-         and replication continues"
+        "the write reached only {stored} of the {required} replicas that the level requires; it may \
+         still take effect"
     )]
     TooFewAcks {
         /// The number of copies that the level requires.
