@@ -502,14 +502,15 @@ fn dots_of(deltas: &[Bytes]) -> Result<Dots, EventualError> {
     dots.collect()
 }
 
-/// The dots of values written after a session's write was forwarded here.
+/// The dots of values written after a session's write was forwarded here. A value that the session has seen is
+/// earlier, even if a fast clock gave it a later timestamp.
 fn written_since(request: &WriteRequest, current_state: &KeyState) -> Dots {
     let Some(sent_at) = request.sent_at else {
         return Dots::new();
     };
     let later = current_state
         .live()
-        .filter(|(_, value)| value.timestamp > sent_at);
+        .filter(|(dot, value)| value.timestamp > sent_at && !request.session.dots.contains(*dot));
     later.map(|(dot, _)| *dot).collect()
 }
 

@@ -257,6 +257,28 @@ fn unissued_dot_reveals_a_stale_disk() {
     });
 }
 
+/// A long session has coarse dots. If its gateway's clock was behind, its own values looked like later writes.
+#[test]
+fn a_forwarded_delete_removes_the_value_of_its_session_despite_clock_skew() {
+    run(1, quiet(), |world: SharedWorld| async move {
+        let node = node_with_tree(&world, 0).await;
+        let request = |update| {
+            write_request(
+                SIBLINGS,
+                key(0),
+                update,
+                rung(Copies::One, Duration::from_secs(1)),
+            )
+        };
+        let put = request(Update::Put(Bytes::from_static(b"value")));
+        let mut delete = request(Update::Delete);
+        delete.session.dots = node.write(&put).await.unwrap().dots;
+        delete.session.is_coarse = true;
+        delete.sent_at = Some(put.timestamp.saturating_sub(Duration::from_millis(100)));
+        assert_eq!(node.write(&delete).await.unwrap().state.live().len(), 0);
+    });
+}
+
 async fn put(node: &EventualNode, number: u64) {
     let update = Update::Put(Bytes::from_static(b"value"));
     let rung = rung(Copies::One, Duration::from_secs(1));
