@@ -16,10 +16,15 @@ const DELAYS_MS: [u64; 4] = [0, 0, 20, 200];
 /// The shorter faults end before the failure detector notices them.
 const DURATIONS_MS: [u64; 4] = [100, 300, 1_500, 4_000];
 
+/// All links fail. Nothing happens in a long outage, so it is always short.
+const OUTAGE: Fault = Fault::BlockLinks(u64::MAX);
+
 const KINDS: &[Kind] = &[
     kind(Family::Network, |rng| Fault::Isolate(rng.next_u64())),
     kind(Family::Network, |rng| Fault::Partition(rng.next_u64())),
     kind(Family::Network, |rng| Fault::BlockLinks(rng.next_u64())),
+    kind(Family::Network, |_| OUTAGE),
+    kind(Family::Network, |_| OUTAGE),
     kind(Family::Crashes, |rng| Fault::PowerCut(rng.next_u64())),
 ];
 
@@ -40,11 +45,17 @@ pub(crate) fn plan(seed: u64, family: Family, planned: &[ScheduledFault]) -> Vec
         .map(|(operation, number)| {
             let delay_max = one_of(&mut rng, &DELAYS_MS);
             let delay = Duration::from_millis(rng.below(delay_max + 1));
+            let fault = (one_of(&mut rng, &kinds).generate)(&mut rng);
+            let durations = if fault == OUTAGE {
+                &DURATIONS_MS[..2]
+            } else {
+                &DURATIONS_MS
+            };
             ScheduledFault {
                 number,
                 at: (operation.at + delay).saturating_sub(Duration::from_millis(1)),
-                duration: Duration::from_millis(one_of(&mut rng, &DURATIONS_MS)),
-                fault: (one_of(&mut rng, &kinds).generate)(&mut rng),
+                duration: Duration::from_millis(one_of(&mut rng, durations)),
+                fault,
             }
         });
     faults.collect()

@@ -14,13 +14,15 @@ use crate::world::{DEFAULT_KEYSPACE, SharedWorld, World};
 
 /// Maximum time after healing for every node to serve requests and for replicas to converge.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The part of that time in which nodes must catch up. Later, background tasks would wake idle ranges.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits for all of these conditions, and reports a violation for any that is not met in time.
 pub(crate) async fn await_recovery(world: &SharedWorld) {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     // Requests would wake idle ranges, so this comes first.
-    if let Err(problem) = await_caught_up(world, deadline).await {
+    if let Err(problem) = await_caught_up(world, Instant::now() + CATCH_UP_TIMEOUT).await {
         return world.report_violation(problem);
     }
     let idle = put_request(DEFAULT_KEYSPACE, PROBE_KEY, 0, Level::Linearizable);

@@ -37,7 +37,18 @@ impl World {
             Service::StaleRead | Service::EventualRead { .. } | Service::EventualWrite { .. } => {
                 let mut filled = replicas.clone();
                 filled.retain(|at| !self.awaits_snapshot(state, *at, range));
+                // A node cannot tell that another replica is empty, and may choose a coordinator that depends on it.
+                let has_empty_peer = replicas
+                    .iter()
+                    .any(|at| *at != node && !filled.contains(at));
+                let needs_coordinator = !matches!(
+                    service,
+                    Service::StaleRead | Service::EventualWrite { copies: 1, .. }
+                );
                 match state.obligation(node, &filled, service) {
+                    Obligation::Serve if has_empty_peer && needs_coordinator => {
+                        Obligation::Optional
+                    }
                     Obligation::Serve => Obligation::Serve,
                     Obligation::Optional | Obligation::Refuse => Obligation::Optional,
                 }

@@ -21,7 +21,7 @@ const FAULTS: (u64, u64) = (2, 24);
 const TOPOLOGY: (u64, u64) = (1, 12);
 const SPLITS: (u64, u64) = (1, 6);
 const MERGES: (u64, u64) = (2, 16);
-const TRANSFERS: (u64, u64) = (1, 4);
+const TRANSFERS: (u64, u64) = (2, 6);
 const REGIONS: (u64, u64) = (1, 4);
 /// Maximum number of short faults in a seed that also has lasting ones.
 const FAULTS_WITH_LASTING_MAX: usize = 8;

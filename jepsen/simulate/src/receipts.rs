@@ -88,7 +88,7 @@ impl Exchange<'_> {
     }
 
     /// How long ago the snapshot of a read can have been chosen. A request may name an earlier one.
-    fn snapshot_age_max(&self) -> Duration {
+    fn snapshot_age_max(&self, clock_spread: Duration) -> Duration {
         match self.request {
             Request::Scan(v1::ScanRequest {
                 at_revision,
@@ -100,6 +100,8 @@ impl Exchange<'_> {
                 page_token,
                 ..
             }) if *at_revision > 0 || !page_token.is_empty() => Duration::MAX,
+            // One replica chooses it, and the others measure its age with their own clocks.
+            Request::Scan(_) | Request::Query(_) => self.started.elapsed() + clock_spread,
             _ => self.started.elapsed(),
         }
     }
@@ -179,7 +181,8 @@ impl World {
         self.reach_if(receipt.replayed, Situation::RetryDeduplicated);
         self.reach_if(receipt.rung > 0, Situation::LadderFellBack);
         self.reach_if(!receipt.stand_ins.is_empty(), Situation::StandInCounted);
-        check_level(requested, receipt, exchange.snapshot_age_max())?;
+        let allowance = exchange.snapshot_age_max(self.truth.lock().clock_spread());
+        check_level(requested, receipt, allowance)?;
         self.check_copies(exchange, keyspace, receipt)?;
         if let (Request::Get(get), Ok(Response::Get(got))) = (exchange.request, exchange.result) {
             self.reach_if(!got.siblings.is_empty(), Situation::SiblingsRead);

@@ -61,10 +61,11 @@ impl Inner {
     /// Handles a restart of `peer`: it leads nothing now, and its replicas need an append to learn the
     /// commit index. Waking a leader that is already active restarts its idle period.
     pub(crate) fn wake_groups_with(&self, peer: NodeId) {
-        if is_planted(Bug::QuiescedAfterRestart) {
-            return;
-        }
         for group in self.all_groups() {
+            if is_planted(Bug::QuiescedAfterRestart) && !(group.is_quiesced() && group.is_leader())
+            {
+                continue;
+            }
             let metrics = group.raft.server_metrics();
             let membership = metrics.borrow_watched().membership_config.clone();
             let is_member = membership.nodes().any(|(id, _)| node_of(*id) == peer);
@@ -113,7 +114,7 @@ impl Inner {
             && metrics.current_term == quiesce.term
             && metrics.last_log_index == Some(last.index)
             && is_last(metrics.last_applied)
-            && is_last(metrics.cluster_committed);
+            && (is_last(metrics.cluster_committed) || is_planted(Bug::QuiescedAfterRestart));
         drop(metrics);
         if is_caught_up {
             group.stop_ticks(quiesce.term);
@@ -134,7 +135,8 @@ impl Inner {
             let heartbeat = heartbeats.get(id).copied().flatten();
             let age_max = group.scaled_timeout(HEARTBEAT_AGE_MAX);
             matched.get(id).copied().flatten().map(|id| id.index) == Some(last)
-                && heartbeat.is_some_and(|at| at.into_inner().0.elapsed() < age_max)
+                && (heartbeat.is_some_and(|at| at.into_inner().0.elapsed() < age_max)
+                    || is_planted(Bug::QuiescedAfterRestart))
                 && self.is_connected_to(node_of(*id))
         };
         let voters = metrics.membership_config.voter_ids();

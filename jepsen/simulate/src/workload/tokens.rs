@@ -2,7 +2,7 @@
 
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 
-use super::{Client, scattered};
+use super::{Client, EMPTY_TOKEN, scattered};
 use crate::request::{Level, RequestResult, encode_key, put_request};
 use crate::situations::Situation;
 
@@ -14,6 +14,10 @@ impl Client {
     /// replace another.
     pub(super) async fn overwrite(&mut self) {
         let value = self.value();
+        // Only the token of a short session lists its writes exactly.
+        if self.rng.percent(10) {
+            self.token = EMPTY_TOKEN.into();
+        }
         let key = value / WRITES_PER_KEY;
         let level = match self.rng.below(10) {
             0 => Level::Linearizable,
