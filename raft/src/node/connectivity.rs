@@ -128,6 +128,12 @@ impl Inner {
         self.is_connected_to(leader) && group.is_quorum(hears)
     }
 
+    /// Whether `peer` is connected to a quorum of `group`, or is too old to report its connections.
+    pub(crate) fn can_lead(&self, group: &Group, peer: NodeId) -> bool {
+        let disconnected = self.inbound.reports.disconnected(peer);
+        group.is_quorum(|voter| !disconnected.contains(&voter.0))
+    }
+
     /// The failure detector's view of `peer`, which counts as reachable only if it is connected.
     pub(crate) fn liveness(&self, peer: NodeId) -> PeerLiveness {
         let (heard, reachable) = (self.inbound.peer_liveness(peer), self.is_connected_to(peer));

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
+use quorate_cluster::replica_ids::node_of;
 use quorate_storage::log::LogProgress;
 use quorate_types::NodeId;
 use quorate_types::planted::{Bug, is_planted};
@@ -104,6 +105,11 @@ impl Inner {
                 !group.is_quiesced()
                     && group.is_leader()
                     && group.is_quorum(|node| self.is_healthy(node))
+                    && group
+                        .raft
+                        .voter_ids()
+                        .map(node_of)
+                        .any(|node| self.is_healthy(node) && self.can_lead(group, node))
             });
             let deadline = Instant::now() + TRANSFER_TIMEOUT;
             let transfers = led

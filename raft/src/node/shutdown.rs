@@ -109,8 +109,8 @@ impl Inner {
         }
     }
 
-    /// Picks the reachable voter with the highest match index. Voters with a healthy disk are preferred, then
-    /// those in this region that are nearly caught up.
+    /// Picks the reachable voter with the highest match index. Voters that reach a quorum are preferred, then
+    /// those with a healthy disk, then those in this region that are nearly caught up.
     fn pick_transfer_target(&self, group: &Arc<Group>) -> Option<u64> {
         let metrics = group.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -126,6 +126,7 @@ impl Inner {
                 let is_near = self.distances.round_trip_to(node_of(*id)).is_zero();
                 let has_fast_disk = !self.is_disk_slow(node_of(*id));
                 (
+                    self.can_lead(group, node_of(*id)),
                     has_fast_disk,
                     is_near && index + CAUGHT_UP_LAG_ENTRIES_MAX >= last,
                     *index,

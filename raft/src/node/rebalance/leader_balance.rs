@@ -90,6 +90,7 @@ impl Inner {
                         && is_in_region
                         && weight(*node) > 0.0
                         && group.is_nearly_caught_up(*node)
+                        && self.can_lead(&group, *node)
                 });
                 let led = |node: &NodeId| {
                     leader_counts.0.get(node).copied().unwrap_or(0.0) / weight(*node)

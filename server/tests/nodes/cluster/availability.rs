@@ -185,6 +185,44 @@ async fn every_node_in_a_chain_of_five_serves_writes_and_quorum_scans() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_hub_of_a_star_keeps_the_ranges_that_only_it_can_lead() {
+    let world = start(11, 5).await;
+    let options = v1::KeyspaceOptions {
+        replication: 5,
+        partitioning: "hash(8)".to_owned(),
+        ..v1::KeyspaceOptions::default()
+    };
+    world.create("five", options).await;
+    sleep(RECOVERY).await;
+    let spokes: Vec<NodeId> = (1..5).map(id).collect();
+    for place in 0..3 {
+        world
+            .network
+            .partition(&[spokes[place]], &spokes[place + 1..]);
+    }
+    let catalog = world.nodes[0].catalog();
+    let ranges = &catalog.keyspace("five").unwrap().ranges;
+    let terms = || -> Option<Vec<u64>> {
+        ranges
+            .iter()
+            .map(|it| world.nodes[0].group(it.id)?.leader_term())
+            .collect()
+    };
+    let scan = Request::Scan(v1::ScanRequest {
+        keyspace: "five".to_owned(),
+        ..v1::ScanRequest::default()
+    });
+    world
+        .request_with_timeout(0, 5 * RECOVERY, scan)
+        .await
+        .unwrap();
+    eventually("the hub leads all ranges", || terms().is_some()).await;
+    let elected = terms();
+    sleep(5 * RECOVERY).await;
+    assert_eq!(terms(), elected);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lost_leadership_transfer_does_not_stop_the_range() {
     let world = start(13, 3).await;
     for is_idle in [true, false, true] {
