@@ -194,6 +194,16 @@ impl Gateway {
         }
     }
 
+    /// Whether a partial partition hides the leaders from this node, although its requests reach them.
+    fn serves_through_relays(&self) -> bool {
+        let catalog = self.node().catalog();
+        let has_relays = catalog
+            .nodes()
+            .iter()
+            .any(|it| self.node().is_relayed(it.id));
+        has_relays && self.check_linearizable().is_ok()
+    }
+
     /// Checks whether this node is ready to serve.
     ///
     /// # Errors
@@ -213,7 +223,8 @@ impl Gateway {
             return Err("the catalog has not been loaded yet".to_owned());
         }
         let groups = self.node().groups();
-        if !groups.is_empty() && groups.iter().all(|group| group.leader().is_none()) {
+        let knows_leader = groups.iter().any(|group| group.leader().is_some());
+        if !groups.is_empty() && !knows_leader && !self.serves_through_relays() {
             return Err("no range on this node has a leader".to_owned());
         }
         Ok(())

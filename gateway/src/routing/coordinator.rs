@@ -67,7 +67,7 @@ impl Gateway {
         copies: Copies,
         request: impl Fn() -> Request,
     ) -> Result<Option<T>, GatewayError> {
-        if !range.replicas.iter().any(|it| self.node().is_relayed(*it)) {
+        if !self.has_relayed_replica(range) {
             return Ok(None);
         }
         // Stand-ins serve no pages.

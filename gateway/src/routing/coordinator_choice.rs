@@ -39,13 +39,20 @@ impl Quorum {
 }
 
 impl Gateway {
+    /// Whether this node reaches some replica of `range` only through relays.
+    pub(super) fn has_relayed_replica(&self, range: &RangeView) -> bool {
+        range.replicas.iter().any(|it| self.node().is_relayed(*it))
+    }
+
     /// The nodes that should coordinate instead of this one, in order of preference. Empty if this node is as
     /// suitable as any other.
     pub(super) fn coordinators(&self, range: &RangeView, quorum: Quorum) -> Vec<NodeId> {
         let (node, local_id) = (self.node(), self.node_id());
         let is_replica = range.replicas.contains(&local_id);
         let size = quorum.size(range.replicas.len());
-        let is_suitable = is_replica && !node.is_disk_slow(local_id);
+        // A new replica that is cut off from another one cannot be filled, and does not count until it is.
+        let is_unfilled = self.has_relayed_replica(range) && !self.eventual().is_filled(range.id);
+        let is_suitable = is_replica && !is_unfilled && !node.is_disk_slow(local_id);
         if is_suitable && (size == 1 || range.replicas.iter().all(|it| node.is_healthy(*it))) {
             return Vec::new();
         }
@@ -55,7 +62,8 @@ impl Gateway {
             let members = catalog.nodes().iter().filter(|member| !member.removed);
             holders = members.map(|member| member.id).collect();
         }
-        holders.retain(|holder| !node.is_disk_slow(*holder));
+        holders
+            .retain(|holder| !(node.is_disk_slow(*holder) || is_unfilled && *holder == local_id));
         let shortfall = |from| size.saturating_sub(node.connected_to(from, &holders).len());
         let local_shortfall = shortfall(local_id);
         let mut others = range.replicas.clone();
