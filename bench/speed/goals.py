@@ -28,10 +28,10 @@ from report.table import BASELINE, CURRENT, ETCD, Round
 
 # Option, type, default, default with --short, help.
 SIZES = [
-    ("rounds", count, 3, 2, "repetitions of each measurement"),
-    ("seconds", duration, 4, 1, "duration of each load"),
-    ("write-seconds", duration, 100, 5, "duration of the random puts"),
-    ("import-rows", count, 500_000, 50_000, "rows to import and export"),
+    ("rounds", count, 3, 1, "repetitions of each measurement"),
+    ("seconds", duration, 4, 2, "duration of each load"),
+    ("write-seconds", duration, 100, 10, "duration of the random puts"),
+    ("import-rows", count, 500_000, 100_000, "rows to import and export"),
     ("idle-ranges", count, 1000, 200, "idle ranges to create"),
     ("join-megabytes", count, 1000, 20, "size of the data before a node joins"),
 ]
@@ -54,7 +54,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument(
         "--plot", type=Path, default="target/latency.svg", help="the SVG file to write (default: %(default)s)"
     )
-    parser.add_argument("--short", action="store_true", help="use small sizes, for a noisy first look")
+    parser.add_argument("--short", action="store_true", help="use small sizes: about 6 minutes a round")
     for name, kind, full, short, text in SIZES:
         parser.add_argument(
             f"--{name}",
