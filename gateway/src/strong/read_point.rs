@@ -186,12 +186,15 @@ impl Gateway {
         };
         let now = self.node().now();
         let age_now = age_of(now, group.closed());
-        if age_now <= allowed || is_planted(Bug::ServePastBound) {
+        // The receipt's own figure decides, because the clock can jump between two readings.
+        let is_fresh = |snapshot: &ReadSnapshot| snapshot.staleness.is_some_and(|it| it <= age);
+        let snapshot = self.newest_snapshot(group, timing);
+        if is_fresh(&snapshot) || is_planted(Bug::ServePastBound) {
             // Advance it now, so that the next read need not wait for a cross-region round trip.
             if age_now > allowed / 2 && self.node().distances().has_regions() {
                 group.close_in_background(Revision(now.0), CATCH_UP_TIMEOUT);
             }
-            return Ok(self.newest_snapshot(group, timing));
+            return Ok(snapshot);
         }
         // Advance to half of the allowed age, so that the following reads need not ask again.
         let target = Revision(now.saturating_sub(allowed / 2).0);
@@ -201,9 +204,9 @@ impl Gateway {
         } else {
             group.close_at(target, limit).await
         };
-        let best = self.age_bound(group, group.closed());
-        if best <= age {
-            return Ok(self.newest_snapshot(group, timing.confirmed()));
+        let snapshot = self.newest_snapshot(group, timing.confirmed());
+        if is_fresh(&snapshot) {
+            return Ok(snapshot);
         }
         if let Err(ReadError::NotLeader { hint: Some(leader) }) = closed
             && leader != self.node_id()
@@ -214,7 +217,9 @@ impl Gateway {
         Err(AttemptError::Retryable(GatewayError::StalenessExceeded {
             range,
             wanted: age,
-            best: Some(best),
+            best: snapshot
+                .staleness
+                .filter(|_| group.closed() != Revision::ZERO),
         }))
     }
 

@@ -235,12 +235,12 @@ pub enum GatewayError {
         lacking: Vec<MissingWrites>,
     },
     /// No replica is fresh enough. No effect.
-    #[error("no reachable replica of range {range} is known to be at most {} old (the best: {})", format_duration(*wanted), match best { Some(best) => format_duration(*best), None => "none reachable".to_owned() })]
+    #[error("no reachable replica of range {range} is known to be at most {} old (the best: {})", format_duration(*wanted), match best { Some(best) => format_duration(*best), None => "unknown".to_owned() })]
     StalenessExceeded {
         range: RangeId,
         /// The requested maximum staleness.
         wanted: Duration,
-        /// The lowest staleness found; `None` if no replica was reachable.
+        /// The lowest staleness found; `None` if no reachable replica has closed a revision.
         best: Option<Duration>,
     },
     /// The request timed out. No effect.
