@@ -128,10 +128,11 @@ impl Inner {
         self.is_connected_to(leader) && group.is_quorum(hears)
     }
 
-    /// Whether `peer` is connected to a quorum of `group`, or is too old to report its connections.
+    /// Whether `peer` is connected to a quorum of `group` whose disks keep up. A peer that is too old to report its
+    /// connections counts as connected to all nodes.
     pub(crate) fn can_lead(&self, group: &Group, peer: NodeId) -> bool {
         let disconnected = self.inbound.reports.disconnected(peer);
-        group.is_quorum(|voter| !disconnected.contains(&voter.0))
+        group.is_quorum(|voter| !disconnected.contains(&voter.0) && !self.is_disk_slow(voter))
     }
 
     /// The failure detector's view of `peer`, which counts as reachable only if it is connected.

@@ -93,18 +93,19 @@ impl Inner {
     }
 
     /// While the disk is stalled, transfers the leadership of active ranges to healthy nodes. Such a
-    /// leader still commits through its followers, but cannot flush and would run out of memory.
+    /// leader still commits through its followers, but cannot flush and would run out of memory. If it reaches too few
+    /// healthy followers to commit, it does so as soon as the disk is slow.
     pub(crate) async fn shed_leadership(self: Arc<Self>) {
         loop {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-            if !self.is_disk_stalled() {
+            if !self.is_disk_slow(self.node) {
                 continue;
             }
             let mut led = self.all_groups();
             led.retain(|group| {
                 !group.is_quiesced()
                     && group.is_leader()
-                    && group.is_quorum(|node| self.is_healthy(node))
+                    && (self.is_disk_stalled() || !group.is_quorum(|node| self.is_healthy(node)))
                     && group
                         .raft
                         .voter_ids()

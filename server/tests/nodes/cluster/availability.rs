@@ -223,6 +223,18 @@ async fn the_hub_of_a_star_keeps_the_ranges_that_only_it_can_lead() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_leader_with_a_stalled_disk_and_one_follower_transfers_leadership() {
+    let world = start(17, 3).await;
+    let leader = prepare(&world, "default", false).await;
+    world
+        .network
+        .partition(&[id(leader)], &[id((leader + 1) % 3)]);
+    sleep(RECOVERY).await;
+    world.disks[leader].set_sync_latency(Duration::from_secs(25));
+    assert!(serves(&world, "default", &[(leader + 2) % 3]).await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lost_leadership_transfer_does_not_stop_the_range() {
     let world = start(13, 3).await;
     for is_idle in [true, false, true] {
