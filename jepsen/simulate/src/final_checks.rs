@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use quorate_proto::v1::pipeline_request::Request;
+use quorate_storage::disk::sim::SeededRng;
 use quorate_types::RangeId;
 use tokio::time::Instant;
 
@@ -16,6 +17,9 @@ use crate::world::{DEFAULT_KEYSPACE, SharedWorld, World};
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The part of that time in which nodes must catch up. Later, background tasks would wake idle ranges.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
+const RESTARTED_NODES: usize = 3;
+/// Long enough for ranges to become idle in about half of the restarts.
+const DOWNTIME_MAX_MS: u64 = 7_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits for all of these conditions, and reports a violation for any that is not met in time.
@@ -52,6 +56,32 @@ pub(crate) async fn await_recovery(world: &SharedWorld) {
     world.report_violation(format!(
         "not recovered {RECOVERY_TIMEOUT:?} after healing: {problem}"
     ));
+}
+
+/// Restarts some nodes of a recovered cluster in turn. The others must serve reads meanwhile, and each node
+/// must catch up before the next one stops.
+pub(crate) async fn rolling_restart(world: &SharedWorld) -> Result<(), String> {
+    let mut rng = SeededRng::new(world.plan.execution_seed ^ 0x4011);
+    for at in 0..RESTARTED_NODES {
+        world.kill(at);
+        let read = Request::Get(get_request(
+            DEFAULT_KEYSPACE,
+            PROBE_KEY,
+            Level::Linearizable,
+        ));
+        await_serving(
+            world,
+            (at + 1) % world.len(),
+            DEFAULT_KEYSPACE,
+            &read,
+            Instant::now() + RECOVERY_TIMEOUT,
+        )
+        .await?;
+        tokio::time::sleep(Duration::from_millis(rng.below(DOWNTIME_MAX_MS))).await;
+        world.restart(at).await;
+        await_caught_up(world, Instant::now() + CATCH_UP_TIMEOUT).await?;
+    }
+    Ok(())
 }
 
 /// Every node must catch up even on ranges that get no request. Rolling restarts wait for that.

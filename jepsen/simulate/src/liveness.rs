@@ -7,11 +7,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_jepsen::liveness::{ClusterState, Obligation, Service};
 use quorate_proto::v1::{self, Copies, pipeline_request::Request};
-use quorate_types::Mode;
+use quorate_types::{Mode, Reason};
 use tokio::time::{Instant, sleep};
 
 use crate::node::{Process, node_index};
-use crate::request::{Level, PROBE_KEY, encode_key, get_request, put_request};
+use crate::request::{Failure, Level, PROBE_KEY, encode_key, get_request, put_request};
 use crate::situations::Situation;
 use crate::workload::Workload;
 use crate::world::{DEFAULT_KEYSPACE, World};
@@ -19,7 +19,7 @@ use crate::world::{DEFAULT_KEYSPACE, World};
 /// Time without changes that the cluster gets for failure detection and elections.
 const GRACE_PERIOD: Duration = Duration::from_secs(4);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Attempts that a required request gets while messages are lost or delayed. Otherwise it gets one.
+/// Attempts that a required request gets while messages are lost or delayed, or under backpressure.
 const DEGRADED_ATTEMPTS: usize = 6;
 /// A longer delay exceeds the election timeout, so it is removed before the check.
 const DELAY_MAX: Duration = Duration::from_millis(100);
@@ -263,9 +263,15 @@ impl World {
         };
         let subject = format!("node {}, {operation} in {keyspace} at {level}", node + 1);
         let predicted = self.predict(probe, operation);
+        let has_hidden_stall = self.has_hidden_stall();
         let mut result = self.serve(node, PROBE_TIMEOUT, request.clone()).await;
-        for _ in 1..DEGRADED_ATTEMPTS {
-            if is_degraded && must_serve && result.is_err() {
+        for attempts in 1..DEGRADED_ATTEMPTS {
+            let may_retry = |failure: &Failure| {
+                is_degraded
+                    || failure.reason == Some(Reason::Overloaded)
+                    || has_hidden_stall && attempts == 1
+            };
+            if must_serve && result.as_ref().is_err_and(may_retry) {
                 sleep(PROBE_TIMEOUT / 4).await;
                 result = self.serve(node, PROBE_TIMEOUT, request.clone()).await;
             }
@@ -288,6 +294,14 @@ impl World {
             Some(_) => Err(format!("explain promises {subject}")),
             None => Ok(()),
         }
+    }
+
+    /// Whether a node has not noticed that its disk is stalled. An idle node notices it only at the first probe.
+    fn has_hidden_stall(&self) -> bool {
+        let stalled = self.all().filter(|at| self.disk(*at).is_stalled());
+        stalled
+            .filter_map(|at| self.process(at))
+            .any(|it| !it.raft.is_disk_slow(it.raft.node_id()))
     }
 
     /// What `explain` reports for a probe, if it has a row for that level.

@@ -297,7 +297,9 @@ impl Plan {
     pub(crate) fn splits_ranges(&self) -> bool {
         let mut faults = self.faults.iter();
         let changes = |fault| matches!(fault, Fault::SplitRange { .. } | Fault::MergeRange { .. });
-        self.settings.split_bytes > 0 || faults.any(|planned| changes(planned.fault))
+        self.settings.split_bytes > 0
+            || self.workloads.contains(&Workload::Tokens)
+            || faults.any(|planned| changes(planned.fault))
     }
 
     /// Whether ranges may split, merge or move.
@@ -360,6 +362,7 @@ fn with_features(seed: u64, family: Family, settings: Settings) -> Settings {
         },
         checks_liveness: rng.percent(40) || lasting_faults::are_enabled(seed),
         stays_busy: rng.percent(30),
+        restarts_nodes: rng.percent(15) && family == Family::All,
         ..settings
     }
 }

@@ -8,14 +8,14 @@ use quorate_types::planted::{Bugs, plant_in_thread};
 use tokio::time::Instant;
 
 use crate::faults::{Fault, ScheduledFault, inject};
-use crate::final_checks::await_recovery;
+use crate::final_checks::{await_recovery, rolling_restart};
 use crate::history::{Recorder, Violation};
 use crate::invariants::InvariantChecker;
 use crate::plan::Plan;
 use crate::run_thread::{run_isolated, seeded_runtime, take_panics};
 use crate::situations::{Situation, Situations};
 use crate::trace::Trace;
-use crate::workload::Workers;
+use crate::workload::{Workers, Workload};
 use crate::world::{SharedWorld, World};
 
 /// Time allowed beyond the workload for healing and final checks. A longer run counts as hung.
@@ -166,7 +166,10 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
     let [moves, splits, merges] = world.change_counts();
     let is_manual = |it: &&ScheduledFault| matches!(it.fault, Fault::SplitRange { .. });
     let manual_splits = world.plan.faults.iter().filter(is_manual).count() as u64;
-    (manual_splits..splits).for_each(|_| world.reach(Situation::AutomaticSplit));
+    // The clients of that workload request splits too.
+    if !world.plan.workloads.contains(&Workload::Tokens) {
+        (manual_splits..splits).for_each(|_| world.reach(Situation::AutomaticSplit));
+    }
     let situations = *world.situations.lock();
     if situations.count(Situation::WriteAcknowledged) == 0 {
         world.report_inconclusive("no write was acknowledged".to_owned());
@@ -232,6 +235,13 @@ async fn run_phases(world: &SharedWorld) -> Vec<Recorder> {
     }
     if world.violations().is_empty() {
         world.check_ledger().await;
+    }
+    if plan.settings.restarts_nodes
+        && world.violations().is_empty()
+        && !world.has_corrupt_node()
+        && let Err(problem) = rolling_restart(world).await
+    {
+        world.report_violation(format!("rolling restart: {problem}"));
     }
     workers.into_iter().map(|(_, recorder)| recorder).collect()
 }

@@ -48,6 +48,8 @@ pub struct Settings {
     pub checks_liveness: bool,
     /// Whether clients keep running during that check. Otherwise the ranges become idle.
     pub stays_busy: bool,
+    /// Whether the run ends with a rolling restart.
+    pub restarts_nodes: bool,
 }
 
 /// A named numeric accessor for one field of [`Settings`].
@@ -197,6 +199,13 @@ pub const SETTINGS: &[Setting] = &[
         get: |settings| u64::from(settings.stays_busy),
         set: |settings, value| settings.stays_busy = value == 1,
     },
+    Setting {
+        name: "rolling-restart",
+        bounds: (0, 1),
+        simplest: 0,
+        get: |settings| u64::from(settings.restarts_nodes),
+        set: |settings, value| settings.restarts_nodes = value == 1,
+    },
 ];
 
 impl Setting {
@@ -280,6 +289,7 @@ impl Settings {
             value_max_bytes: 64,
             checks_liveness: false,
             stays_busy: false,
+            restarts_nodes: false,
         }
     }
 }

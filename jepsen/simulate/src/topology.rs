@@ -113,13 +113,20 @@ impl World {
 
     /// Starts splitting a range at one of the keys that clients use.
     pub(crate) async fn begin_split(&self, keyspace: u64, key: u64) {
-        let Some(process) = self.any_process().filter(|_| !self.has_corrupt_node()) else {
+        if let (Some(process), Some(keyspace)) = (
+            self.any_process(),
+            self.choose_splittable(keyspace, |_| true),
+        ) {
+            self.request_split(process, keyspace, encode_key((key % SPLIT_KEYS) as i64))
+                .await;
+        }
+    }
+
+    /// Asks a node to split a keyspace at `key`. Does nothing once a disk is corrupt.
+    pub(crate) async fn request_split(&self, process: Process, keyspace: &str, key: Bytes) {
+        if self.has_corrupt_node() {
             return;
-        };
-        let Some(keyspace) = self.choose_splittable(keyspace, |_| true) else {
-            return;
-        };
-        let key = encode_key((key % SPLIT_KEYS) as i64);
+        }
         let request = v1::SplitRangeRequest {
             keyspace: keyspace.to_owned(),
             key: key.clone(),

@@ -262,7 +262,7 @@ impl Client {
                 Workload::Sets => self.element().await,
                 Workload::Batches => self.batch().await,
                 Workload::Expiring => self.expiring().await,
-                Workload::Tokens => self.overwrite().await,
+                Workload::Tokens => self.use_session().await,
                 Workload::Await => _ = self.await_write().await,
                 Workload::Outcomes => self.add_and_resolve().await,
                 Workload::Prefixes => _ = self.delete_prefix().await,

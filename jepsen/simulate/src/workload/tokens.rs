@@ -3,16 +3,45 @@
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 
 use super::{Client, EMPTY_TOKEN, scattered};
+use crate::node::node_id;
 use crate::request::{Level, RequestResult, encode_key, put_request};
 use crate::situations::Situation;
 
 /// This many consecutive writes, of any sessions, go to the same key.
 const WRITES_PER_KEY: i64 = 2;
+const WRITES_PER_TURN: usize = 4;
+/// Clients split the keyspace until it has this many ranges.
+const RANGES_MAX: usize = 3;
 
 impl Client {
+    /// Writes several keys. Splits a range while some node is unreachable, so that sessions later bring that node
+    /// tokens of ranges that it does not know.
+    pub(super) async fn use_session(&mut self) {
+        for _ in 0..WRITES_PER_TURN {
+            self.overwrite().await;
+        }
+        let (world, at) = (self.world.clone(), self.node());
+        let Some(process) = world.process(at) else {
+            return;
+        };
+        let unreachable = world
+            .all()
+            .filter(|it| !process.raft.is_routable(node_id(*it)))
+            .count();
+        let ranges = process
+            .raft
+            .catalog()
+            .keyspace(self.keyspace())
+            .map_or(0, |it| it.ranges.len());
+        if (1..world.len().div_ceil(2)).contains(&unreachable) && ranges < RANGES_MAX {
+            let key = encode_key(scattered(self.keys.newest()));
+            world.request_split(process, self.keyspace(), key).await;
+        }
+    }
+
     /// Writes or deletes a key without reading it. Keys get few writes, so the ledger can tell whether one may
     /// replace another.
-    pub(super) async fn overwrite(&mut self) {
+    async fn overwrite(&mut self) {
         let value = self.value();
         // Only the token of a short session lists its writes exactly.
         if self.rng.percent(10) {
