@@ -872,7 +872,7 @@ type KeyValue struct {
 	ExpiresAt uint64 `protobuf:"varint,4,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	// For a value from the eventual store: the dot (unique ID) of its write, NODE.INCARNATION:COUNT.
 	Dot string `protobuf:"bytes,5,opt,name=dot,proto3" json:"dot,omitempty"`
-	// For a row of an eventual scan: the number of other live values, which a get returns.
+	// For a row of a scan: the number of other live values, which a get returns.
 	Siblings      uint32 `protobuf:"varint,6,opt,name=siblings,proto3" json:"siblings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

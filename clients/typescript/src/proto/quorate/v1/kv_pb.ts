@@ -397,7 +397,7 @@ export type KeyValue = Message<"quorate.v1.KeyValue"> & {
   dot: string;
 
   /**
-   * For a row of an eventual scan: the number of other live values, which a get returns.
+   * For a row of a scan: the number of other live values, which a get returns.
    *
    * @generated from field: uint32 siblings = 6;
    */
