@@ -4,9 +4,7 @@
 //! Every append of a replica goes through its buffer, so entries stay in order, and a barrier also covers
 //! the buffered entries.
 
-use std::pin::pin;
-use std::sync::{Arc, Weak};
-use std::task::{Context, Wake, Waker};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quorate_storage::log::{Done, GroupLog, LogEntry};
@@ -29,18 +27,6 @@ pub(super) struct AppendBuffer {
     buffered: Mutex<BufferedWrites>,
 }
 
-/// Flushes a buffer when woken, unless its replica has been removed. Tokio also wakes it when the thread
-/// is about to block, so a flush must take no lock that is held across disk I/O.
-struct FlushWaker(Weak<AppendBuffer>);
-
-impl Wake for FlushWaker {
-    fn wake(self: Arc<Self>) {
-        if let Some(buffer) = self.0.upgrade() {
-            buffer.flush();
-        }
-    }
-}
-
 impl AppendBuffer {
     pub(super) fn new(log: GroupLog) -> Arc<AppendBuffer> {
         let buffered = Mutex::default();
@@ -54,8 +40,8 @@ impl AppendBuffer {
         self.log.append(entries, done);
     }
 
-    /// Like `append`, but first lets the ready tasks of this thread add more writes. Uses no timer, so a
-    /// write on an idle node is not delayed.
+    /// Like `append`, but lets the current task add more writes until it yields. Uses no timer, so a single
+    /// write is not delayed.
     pub(super) fn append_deferred(self: &Arc<Self>, entries: Vec<LogEntry>, done: Done) {
         let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
         let mut buffered = self.buffered.lock();
@@ -66,13 +52,13 @@ impl AppendBuffer {
             self.flush_locked(&mut buffered);
         } else if buffered.callbacks.len() == 1 {
             drop(buffered);
-            // `yield_now` defers its wakeup until this thread has run its ready tasks, even if the request is
-            // cancelled. A spawned task would not wait: an idle thread steals it at once.
-            let waker = Waker::from(Arc::new(FlushWaker(Arc::downgrade(self))));
-            let yielded = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&waker));
-            if yielded.is_ready() {
-                self.flush();
-            }
+            // A task, because the request may be cancelled. It must not write to a removed replica's log.
+            let buffer = Arc::downgrade(self);
+            tokio::spawn(async move {
+                if let Some(buffer) = buffer.upgrade() {
+                    buffer.flush();
+                }
+            });
         }
     }
 

@@ -103,8 +103,8 @@ impl Replica {
     /// Freezes the table for a flush if one is due, and purges the WAL entries that the table has on disk.
     pub(crate) fn flush_and_purge(&self) -> Result<(), EventualError> {
         let state = self.state.lock();
-        self.flush_appends();
         if self.table.wants_flush() {
+            self.flush_appends();
             let filled = Bytes::copy_from_slice(&[u8::from(state.filled)]);
             self.table.freeze(vec![
                 (Bytes::from_static(META_CLOCK), Some(state.clock.encode())),

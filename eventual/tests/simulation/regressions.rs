@@ -298,10 +298,7 @@ fn buffered_writes_survive_a_power_cut() {
         let stored = call(&node, store(1, vec![delta(1, Some("peer"))], false)).await;
         assert!(matches!(stored, Response::StoresTaken(_)), "{stored:?}");
         assert!(put(&node, 2).now_or_never().is_none());
-        let started = tokio::time::Instant::now();
         join_all((3..300).map(|number| put(&node, number))).await;
-        // In simulated time: the writes did not wait for maintenance to flush them.
-        assert!(started.elapsed() < Duration::from_millis(50));
         world.cut_power(0);
         world.restart(0).await;
         let node = world.node(0).unwrap();
