@@ -569,6 +569,11 @@ impl RepairSession<'_> {
             };
             keys.drain(..returned_states.len());
             self.result.keys += returned_states.len() as u64;
+            // A former primary only hands off its rows. Without its log it cannot seed new ones, and would pass
+            // their values on as deleted.
+            if self.replica.is_filled() && self.replica.lacks_log() {
+                continue;
+            }
             let steps = returned_states.into_iter();
             let steps = steps.map(|WireState { key, state }| Step::Join { key, state });
             self.replica.submit_steps(steps).await?;

@@ -5,7 +5,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use quorate_types::causal::{Dot, Record};
+use quorate_types::causal::{Actor, Clock, Dot, Dots, KeyState, Record};
 
 use super::{Replica, SyncHandle};
 use crate::error::EventualError;
@@ -84,6 +84,39 @@ impl Replica {
         })
     }
 
+    /// Whether the range has a Raft log of which this node has no replica.
+    pub(crate) fn lacks_log(&self) -> bool {
+        self.committed_state
+            .as_ref()
+            .is_some_and(|it| it.taken_in(self.range).is_none())
+    }
+
+    /// Whether this replica held a parent's row, trimmed it, and has since lost its log. A parent may pass on
+    /// its rows repeatedly. Without committed values to seed the row with, the clock would mark them as deleted.
+    fn was_trimmed_before_leaving(
+        &self,
+        clock: &Clock,
+        key: &[u8],
+        row: &Bytes,
+    ) -> Result<bool, EventualError> {
+        if !self.lacks_log() || self.row(key)?.is_stored {
+            return Ok(false);
+        }
+        let (row, known) = (KeyState::decode(row)?, clock.dots());
+        // A row without eventual values records a delete, whose dot is only in its context.
+        let values = row
+            .live()
+            .map(|(dot, _)| *dot)
+            .collect::<Dots>()
+            .without_actor(Actor::LOG);
+        let writes = if values.is_empty() {
+            row.context().without_actor(Actor::LOG)
+        } else {
+            values
+        };
+        Ok(!writes.is_empty() && writes.is_subset(known))
+    }
+
     /// Inherits state from another replica on this node. The clock is merged last, as in a repair, so that it
     /// never covers a row that is missing.
     ///
@@ -93,14 +126,14 @@ impl Replica {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         state.count.skip_to(inherited.counter);
-        for (key, _) in &inherited.rows {
-            self.committed(key)?;
+        let mut steps = Vec::new();
+        for (key, row) in inherited.rows {
+            self.committed(&key)?;
+            if !self.was_trimmed_before_leaving(&state.clock, &key, &row)? {
+                steps.push(Step::Join { key, state: row });
+            }
         }
         let (keys, mut entries) = self.join_committed(state, inherited.clock.is_some())?;
-        let joins = inherited.rows.into_iter();
-        let mut steps: Vec<Step> = joins
-            .map(|(key, state)| Step::Join { key, state })
-            .collect();
         if !inherited.hints.is_empty() {
             steps.push(Step::StoreHints {
                 hints: inherited.hints,
@@ -113,5 +146,73 @@ impl Replica {
         }
         let _: SyncHandle = self.finish_clock_growth(state, keys, entries);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use quorate_storage::disk::SimDisk;
+    use quorate_storage::engine::{Engine, EngineOptions};
+    use quorate_storage::log::{LogIdentity, LogOptions, NodeLog};
+    use quorate_types::causal::Value;
+    use quorate_types::{Author, RangeId, Timestamp};
+
+    use super::*;
+    use crate::dependencies::NoLogs;
+    use crate::replica::OpenParams;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_replica_without_its_log_does_not_hand_off_trimmed_rows_as_deletes() {
+        let disk = Arc::new(SimDisk::new());
+        let identity = LogIdentity {
+            cluster: [7; 16],
+            node: 1,
+        };
+        let log = NodeLog::open(
+            disk.clone(),
+            Path::new("/log"),
+            identity,
+            LogOptions::small(1 << 20),
+        )
+        .unwrap();
+        let engine = Engine::open(disk, Path::new("/engine"), EngineOptions::default()).unwrap();
+        let params = OpenParams {
+            range: RangeId(2),
+            actor: Actor { disk: 1, start: 1 },
+            is_initial_member: false,
+            counter: 0,
+            committed_state: Some(Arc::new(NoLogs)),
+        };
+        let replica = Replica::open(params, &log, &engine).unwrap();
+        let dot = |counter| Dot::new(Actor { disk: 2, start: 1 }, counter);
+        let row = |key: &'static str, counter| {
+            let value = Value {
+                payload: "value".into(),
+                timestamp: Timestamp(1),
+                expiry: None,
+                author: Author::NONE,
+            };
+            (
+                Bytes::from(key),
+                KeyState::new([(dot(counter), value)], Dots::new()).encode(),
+            )
+        };
+        // After trimming, only the clock knows the first write.
+        replica.state.lock().clock = Clock::from_dots([dot(1)].into_iter().collect());
+        let rows = vec![row("trimmed", 1), row("new", 2)];
+        replica
+            .inherit(InheritedState {
+                rows,
+                ..InheritedState::default()
+            })
+            .unwrap();
+        let rows = replica.end().unwrap().rows.into_iter();
+        let values: Vec<_> = rows
+            .map(|(key, row)| (key, KeyState::decode(&row).unwrap().live().len()))
+            .collect();
+        assert_eq!(values, [(Bytes::from("new"), 1)]);
     }
 }
