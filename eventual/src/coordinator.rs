@@ -508,6 +508,13 @@ fn written_since(request: &WriteRequest, current_state: &KeyState) -> Dots {
     let Some(sent_at) = request.sent_at else {
         return Dots::new();
     };
+    // A long session names the values that the log has committed only by a revision.
+    let revision = request
+        .session
+        .dots
+        .counters(Actor::LOG)
+        .map_or(0, |counters| counters.top());
+    let sent_at = sent_at.max(Timestamp(revision));
     let later = current_state
         .live()
         .filter(|(dot, value)| value.timestamp > sent_at && !request.session.dots.contains(*dot));
