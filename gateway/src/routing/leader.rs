@@ -190,7 +190,7 @@ impl Gateway {
                 Err(AttemptError::Retryable(error)) => failures.record_retryable(error),
                 Err(AttemptError::Unknown) => {
                     // Back off, so that a write that is merely slow is not sent many times.
-                    timeout = timeout.map(|timeout| timeout * 2);
+                    timeout = timeout.map(|timeout| timeout.saturating_mul(2));
                     failures.may_be_applied = true;
                     failures.record_retryable(GatewayError::TimedOut);
                 }
