@@ -151,6 +151,13 @@ pub(super) async fn finish_quota(world: &World) -> Option<()> {
         world.healthy_node(),
         QUOTA_KEYS as i64,
     );
+    // A write commits the entries of earlier writes whose outcome is unknown.
+    let barrier = Request::Delete(v1::DeleteRequest {
+        keyspace: keyspace.to_owned(),
+        key: encode_key(key),
+        ..v1::DeleteRequest::default()
+    });
+    world.serve(at, FINAL_READ_TIMEOUT, barrier).await.ok()?;
     let rows = world.final_scan(Workload::Quota).await?;
     let used = size_of_rows(&rows)
         + KEY_OVERHEAD_BYTES * (rows.len() as u64 + 1)
