@@ -141,7 +141,7 @@ impl World {
     pub(crate) fn change_truth(&self, change: impl FnOnce(&mut GroundTruth)) {
         let mut truth = self.truth.lock();
         change(&mut truth);
-        truth.changed_at = Instant::now();
+        truth.changed_at = truth.changed_at.max(Instant::now());
     }
 
     pub(crate) fn set_clock_offset(&self, at: usize, offset_ms: i64) {
@@ -183,7 +183,11 @@ impl World {
             self.network
                 .set_link_latency(node_id(from), node_id(at), latency);
         }
-        self.change_truth(|truth| truth.nodes[at].inbound_delay = delay);
+        self.change_truth(|truth| {
+            // The old delay is in effect until the messages in flight have arrived.
+            let old_delay = std::mem::replace(&mut truth.nodes[at].inbound_delay, delay);
+            truth.changed_at = truth.changed_at.max(Instant::now() + old_delay);
+        });
     }
 
     /// Adds latency to a node's messages and syncs.

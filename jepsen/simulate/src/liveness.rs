@@ -179,6 +179,12 @@ impl World {
         }
     }
 
+    /// Whether another running node has a newer catalog than this one.
+    pub(crate) fn has_old_catalog(&self, at: usize) -> bool {
+        self.process(at).map(|it| it.raft.catalog().epoch())
+            < self.catalog_epochs().into_iter().max()
+    }
+
     fn catalog_epochs(&self) -> Vec<u64> {
         let processes = self.all().filter_map(|at| self.process(at));
         processes.map(|it| it.raft.catalog().epoch()).collect()

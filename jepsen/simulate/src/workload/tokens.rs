@@ -95,6 +95,10 @@ impl Client {
         // A restarted replica shows older committed state until it learns the commit index.
         for level in [Level::ONE, Level::Linearizable] {
             for at in self.world.all() {
+                // A node that has missed a move may still act as a primary.
+                if level == Level::ONE && self.world.has_old_catalog(at) {
+                    continue;
+                }
                 let timeout = self.random_timeout();
                 if let RequestResult::Done(read) = self
                     .world
