@@ -91,15 +91,9 @@ impl Replica {
             .is_some_and(|it| it.taken_in(self.range).is_none())
     }
 
-    /// Whether this replica held a parent's row, trimmed it, and has since lost its log. A parent may pass on
-    /// its rows repeatedly. Without committed values to seed the row with, the clock would mark them as deleted.
-    fn was_trimmed_before_leaving(
-        &self,
-        clock: &Clock,
-        key: &[u8],
-        row: &Bytes,
-    ) -> Result<bool, EventualError> {
-        if !self.lacks_log() || self.row(key)?.is_stored {
+    /// Whether this replica has already held a parent's row and trimmed it.
+    fn was_trimmed(&self, clock: &Clock, key: &[u8], row: &Bytes) -> Result<bool, EventualError> {
+        if self.row(key)?.is_stored {
             return Ok(false);
         }
         let (row, known) = (KeyState::decode(row)?, clock.dots());
@@ -126,10 +120,12 @@ impl Replica {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         state.count.skip_to(inherited.counter);
-        let mut steps = Vec::new();
+        let (mut steps, lacks_log) = (Vec::new(), self.lacks_log());
         for (key, row) in inherited.rows {
             self.committed(&key)?;
-            if !self.was_trimmed_before_leaving(&state.clock, &key, &row)? {
+            // A parent may pass on its rows repeatedly. Without committed values to seed a trimmed row with,
+            // the clock would mark its values as deleted.
+            if !(lacks_log && self.was_trimmed(&state.clock, &key, &row)?) {
                 steps.push(Step::Join { key, state: row });
             }
         }
