@@ -92,23 +92,30 @@ impl Replica {
     }
 
     /// Whether this replica has already held a parent's row and trimmed it.
-    fn was_trimmed(&self, clock: &Clock, key: &[u8], row: &Bytes) -> Result<bool, EventualError> {
-        if self.row(key)?.is_stored {
+    fn was_trimmed(
+        &self,
+        clock: &Clock,
+        key: &[u8],
+        row: &Bytes,
+        inherits_clock: bool,
+    ) -> Result<bool, EventualError> {
+        let known = clock.dots();
+        if known.is_empty() || self.row(key)?.is_stored {
             return Ok(false);
         }
-        let (row, known) = (KeyState::decode(row)?, clock.dots());
-        // A row without eventual values records a delete, whose dot is only in its context.
+        let row = KeyState::decode(row)?;
         let values = row
             .live()
             .map(|(dot, _)| *dot)
             .collect::<Dots>()
             .without_actor(Actor::LOG);
-        let writes = if values.is_empty() {
-            row.context().without_actor(Actor::LOG)
-        } else {
-            values
-        };
-        Ok(!writes.is_empty() && writes.is_subset(known))
+        // A delete's dot is only in the row's context, among the dots of the parent's other keys. Those are known
+        // only if the parent's clock is inherited. Otherwise the clock has grown through use, and a replica is
+        // used only after it has inherited all rows.
+        if values.is_empty() && inherits_clock {
+            return Ok(row.context().without_actor(Actor::LOG).is_subset(known));
+        }
+        Ok(values.is_subset(known))
     }
 
     /// Inherits state from another replica on this node. The clock is merged last, as in a repair, so that it
@@ -121,15 +128,16 @@ impl Replica {
         let state = &mut *guard;
         state.count.skip_to(inherited.counter);
         let (mut steps, lacks_log) = (Vec::new(), self.lacks_log());
+        let inherits_clock = inherited.clock.is_some();
         for (key, row) in inherited.rows {
             self.committed(&key)?;
             // A parent may pass on its rows repeatedly. Without committed values to seed a trimmed row with,
             // the clock would mark its values as deleted.
-            if !(lacks_log && self.was_trimmed(&state.clock, &key, &row)?) {
+            if !(lacks_log && self.was_trimmed(&state.clock, &key, &row, inherits_clock)?) {
                 steps.push(Step::Join { key, state: row });
             }
         }
-        let (keys, mut entries) = self.join_committed(state, inherited.clock.is_some())?;
+        let (keys, mut entries) = self.join_committed(state, inherits_clock)?;
         if !inherited.hints.is_empty() {
             steps.push(Step::StoreHints {
                 hints: inherited.hints,
@@ -198,7 +206,13 @@ mod tests {
         };
         // After trimming, only the clock knows the first write.
         replica.state.lock().clock = Clock::from_dots([dot(1)].into_iter().collect());
-        let rows = vec![row("trimmed", 1), row("new", 2)];
+        // The context of a delete also has the dots of keys that went to another successor.
+        let deleted = KeyState::new([], [dot(1), dot(3)].into_iter().collect()).encode();
+        let rows = vec![
+            row("trimmed", 1),
+            row("new", 2),
+            ("deleted".into(), deleted),
+        ];
         replica
             .inherit(InheritedState {
                 rows,
