@@ -25,6 +25,9 @@ use crate::error::EventualError;
 use crate::node::{EventualNode, Inner, dots_from_wire, dots_to_wire};
 use crate::replica::{Replica, ViewPage};
 
+/// A primary that has not returned its page by then may have just failed, so the next one is asked too.
+const PAGE_HEDGE_DELAY: Duration = Duration::from_millis(500);
+
 /// Timeout for fetching a page from a primary.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most rows of a page.
@@ -252,6 +255,9 @@ async fn parts(
             pending.push(part(inner, node, request, only));
         }
         tokio::select! {
+            () = tokio::time::sleep(PAGE_HEDGE_DELAY), if !candidates.is_empty() => {
+                pending.extend(candidates.pop().map(|node| part(inner, node, request, only)));
+            }
             part = pending.next() => match part {
                 Some(Ok(part)) => {
                     missing = missing.intersection(&part.missing);
