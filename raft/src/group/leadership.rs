@@ -166,12 +166,14 @@ impl Group {
         });
     }
 
-    /// Updates [`Group::stalled_for`].
-    pub(crate) fn check_progress(&self) {
+    /// Updates [`Group::stalled_for`]. A leader without a quorum counts as no leader.
+    pub(crate) fn check_progress(&self, leader_lacks_quorum: bool) {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let applied = metrics.last_applied.map(|id| id.index);
-        let is_waiting = metrics.current_leader.is_none() || metrics.last_log_index > applied;
+        let is_waiting = leader_lacks_quorum
+            || metrics.current_leader.is_none()
+            || metrics.last_log_index > applied;
         let is_voter = metrics
             .membership_config
             .voter_ids()

@@ -78,7 +78,9 @@ impl Inner {
         for group in active {
             group.check_quorum(|node| self.is_connected_to(node));
             group.check_transfer();
-            group.check_progress();
+            let lacks_quorum =
+                |leader| self.is_connected_to(leader) && !self.keeps_quorum(group, leader);
+            group.check_progress(group.leader().is_some_and(lacks_quorum));
         }
         let reported = active.iter().filter(|group| {
             group.is_stalled() && group.is_quorum(|node| self.is_connected_to(node))
