@@ -117,7 +117,7 @@ fn may_outlive_process(envelope: &Envelope) -> bool {
     }
 }
 
-/// The messages that one process received shortly after it started.
+/// The messages that one process received shortly after it started, and all forwarded client requests.
 struct StartupMessages {
     since: Instant,
     messages: Vec<(Duration, NodeId, Class, Envelope)>,
@@ -136,7 +136,9 @@ impl StartupMessages {
 
     fn record(&mut self, (from, _, class): Lane, envelope: &Envelope) {
         let after = self.since.elapsed();
-        if after < STARTUP_WINDOW && may_outlive_process(envelope) {
+        let is_request = matches!(envelope.body, Some(Body::Forward(_)));
+        if (after < STARTUP_WINDOW || is_request) && may_outlive_process(envelope) {
+            let after = after.min(STARTUP_WINDOW);
             self.messages.push((after, from, class, envelope.clone()));
         }
     }
@@ -203,7 +205,8 @@ impl SimulatedNetwork {
     }
 
     /// Replays some of the messages that a node's process received after it started to its next
-    /// process, at the same offsets from its start. This simulates stale duplicates.
+    /// process, at the same offsets from its start, followed by some of its later client requests. This
+    /// simulates stale duplicates.
     pub fn replay_startup(&self, node: NodeId) {
         if let Some(startup_messages) = self.state.lock().startup_messages.get_mut(&node) {
             startup_messages.should_replay = true;

@@ -19,7 +19,7 @@ const DURATIONS_MS: [u64; 4] = [100, 300, 1_500, 4_000];
 /// All links fail. Nothing happens in a long outage, so it is always short.
 const OUTAGE: Fault = Fault::BlockLinks(u64::MAX);
 
-const KINDS: &[Kind] = &[
+pub(crate) const KINDS: &[Kind] = &[
     kind(Family::Network, |rng| Fault::Isolate(rng.next_u64())),
     kind(Family::Network, |rng| Fault::Partition(rng.next_u64())),
     kind(Family::Network, |rng| Fault::BlockLinks(rng.next_u64())),
@@ -39,24 +39,31 @@ pub(crate) fn plan(seed: u64, family: Family, planned: &[ScheduledFault]) -> Vec
     while operations.len() > FAULTS_MAX {
         operations.remove(rng.below(operations.len() as u64) as usize);
     }
-    let faults = operations
-        .iter()
-        .zip(planned.len()..)
-        .map(|(operation, number)| {
-            let delay_max = one_of(&mut rng, &DELAYS_MS);
-            let delay = Duration::from_millis(rng.below(delay_max + 1));
-            let fault = (one_of(&mut rng, &kinds).generate)(&mut rng);
-            let durations = if fault == OUTAGE {
-                &DURATIONS_MS[..2]
-            } else {
-                &DURATIONS_MS
-            };
-            ScheduledFault {
-                number,
-                at: (operation.at + delay).saturating_sub(Duration::from_millis(1)),
-                duration: Duration::from_millis(one_of(&mut rng, durations)),
-                fault,
-            }
-        });
-    faults.collect()
+    let numbered = operations.iter().zip(planned.len()..);
+    numbered
+        .map(|(operation, number)| interrupting(&mut rng, &kinds, operation, number))
+        .collect()
+}
+
+/// A fault of one of `kinds` that begins together with `operation`.
+pub(crate) fn interrupting(
+    rng: &mut SeededRng,
+    kinds: &[Kind],
+    operation: &ScheduledFault,
+    number: usize,
+) -> ScheduledFault {
+    let delay_max = one_of(rng, &DELAYS_MS);
+    let delay = Duration::from_millis(rng.below(delay_max + 1));
+    let fault = (one_of(rng, kinds).generate)(rng);
+    let durations = if fault == OUTAGE {
+        &DURATIONS_MS[..2]
+    } else {
+        &DURATIONS_MS
+    };
+    ScheduledFault {
+        number,
+        at: (operation.at + delay).saturating_sub(Duration::from_millis(1)),
+        duration: Duration::from_millis(one_of(rng, durations)),
+        fault,
+    }
 }

@@ -141,6 +141,11 @@ async fn await_serving(
 }
 
 impl World {
+    /// Whether the cluster has recovered with all of its nodes.
+    pub(crate) fn can_take_more_faults(&self) -> bool {
+        self.violations().is_empty() && !self.has_corrupt_node()
+    }
+
     /// A real node rejects a log entry above the message limit, however often it is proposed.
     pub(crate) fn check_entry_sizes(&self) {
         let (bytes, limit) = (

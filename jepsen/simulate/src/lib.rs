@@ -15,6 +15,7 @@ mod faults;
 mod final_checks;
 mod ground_truth;
 mod history;
+mod idle_faults;
 mod invariants;
 mod lasting_faults;
 mod liveness;

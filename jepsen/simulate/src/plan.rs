@@ -363,6 +363,7 @@ fn with_features(seed: u64, family: Family, settings: Settings) -> Settings {
         checks_liveness: rng.percent(40) || lasting_faults::are_enabled(seed),
         stays_busy: rng.percent(30),
         restarts_nodes: rng.percent(15) && family == Family::All,
+        interrupts_idle_cluster: rng.percent(25) && family == Family::All,
         ..settings
     }
 }

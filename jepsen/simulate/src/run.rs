@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use crate::faults::{Fault, ScheduledFault, inject};
 use crate::final_checks::{await_recovery, rolling_restart};
 use crate::history::{Recorder, Violation};
+use crate::idle_faults::interrupt_idle_cluster;
 use crate::invariants::InvariantChecker;
 use crate::plan::Plan;
 use crate::run_thread::{run_isolated, seeded_runtime, take_panics};
@@ -224,6 +225,9 @@ async fn run_phases(world: &SharedWorld) -> Vec<Recorder> {
     }
     world.heal_all().await;
     await_recovery(world).await;
+    if plan.settings.interrupts_idle_cluster && world.can_take_more_faults() {
+        interrupt_idle_cluster(world).await;
+    }
     world.check_entry_sizes();
     // A failure from just before healing surfaces a moment later, so the reaper runs until now.
     reaper.abort();
@@ -237,8 +241,7 @@ async fn run_phases(world: &SharedWorld) -> Vec<Recorder> {
         world.check_ledger().await;
     }
     if plan.settings.restarts_nodes
-        && world.violations().is_empty()
-        && !world.has_corrupt_node()
+        && world.can_take_more_faults()
         && let Err(problem) = rolling_restart(world).await
     {
         world.report_violation(format!("rolling restart: {problem}"));

@@ -50,6 +50,8 @@ pub struct Settings {
     pub stays_busy: bool,
     /// Whether the run ends with a rolling restart.
     pub restarts_nodes: bool,
+    /// Whether a fault interrupts an operation after the cluster has recovered and become idle.
+    pub interrupts_idle_cluster: bool,
 }
 
 /// A named numeric accessor for one field of [`Settings`].
@@ -206,6 +208,13 @@ pub const SETTINGS: &[Setting] = &[
         get: |settings| u64::from(settings.restarts_nodes),
         set: |settings, value| settings.restarts_nodes = value == 1,
     },
+    Setting {
+        name: "idle-fault",
+        bounds: (0, 1),
+        simplest: 0,
+        get: |settings| u64::from(settings.interrupts_idle_cluster),
+        set: |settings, value| settings.interrupts_idle_cluster = value == 1,
+    },
 ];
 
 impl Setting {
@@ -290,6 +299,7 @@ impl Settings {
             checks_liveness: false,
             stays_busy: false,
             restarts_nodes: false,
+            interrupts_idle_cluster: false,
         }
     }
 }

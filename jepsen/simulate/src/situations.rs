@@ -35,6 +35,7 @@ situations! {
     StoppedNodeProbed => "liveness checked with a stopped or frozen node",
     BadLinksProbed => "liveness checked with loss or delay",
     IdleRangeProbed => "liveness checked on a quiesced range",
+    IdleClusterInterrupted => "operation interrupted in an idle cluster",
     AutomaticSplit => "range split automatically",
     OutcomeApplied => "outcome resolved as applied",
     OutcomeNotApplied => "outcome resolved as not applied",

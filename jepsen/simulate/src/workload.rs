@@ -348,9 +348,19 @@ impl Client {
     /// Sends a request to a random node. A put, delete or update gets a request ID.
     fn send(
         &mut self,
+        request: Request,
+    ) -> impl Future<Output = Result<Response, Failure>> + use<> {
+        let at = self.node();
+        self.send_to(at, request)
+    }
+
+    /// Like `send`, to the node with index `at`.
+    fn send_to(
+        &mut self,
+        at: usize,
         mut request: Request,
     ) -> impl Future<Output = Result<Response, Failure>> + use<> {
-        let (at, timeout) = (self.node(), self.random_timeout());
+        let timeout = self.random_timeout();
         match &mut request {
             Request::Put(it) => it.request_id = Some(self.next_request_id(at)),
             Request::Delete(it) => it.request_id = Some(self.next_request_id(at)),

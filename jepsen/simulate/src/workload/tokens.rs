@@ -7,8 +7,8 @@ use crate::node::node_id;
 use crate::request::{Level, RequestResult, encode_key, put_request};
 use crate::situations::Situation;
 
-/// This many consecutive writes, of any sessions, go to the same key.
-const WRITES_PER_KEY: i64 = 2;
+/// Each key is written twice, by any sessions. Its second write comes this many writes after the first.
+const OVERWRITE_DISTANCE: i64 = 6;
 const WRITES_PER_TURN: usize = 4;
 /// Clients split the keyspace until it has this many ranges.
 const RANGES_MAX: usize = 3;
@@ -47,15 +47,22 @@ impl Client {
         if self.rng.percent(10) {
             self.token = EMPTY_TOKEN.into();
         }
-        let key = value / WRITES_PER_KEY;
-        let level = match self.rng.below(10) {
-            0 => Level::Linearizable,
-            // Nodes that are cut off serve only this level.
-            1..7 if !self.world.plan.corrupts_data() => Level::ONE,
-            _ => self.eventual(),
+        let key =
+            value / (2 * OVERWRITE_DISTANCE) * OVERWRITE_DISTANCE + value % OVERWRITE_DISTANCE;
+        let at = self.node();
+        let lacks_majority = self
+            .world
+            .process(at)
+            .is_some_and(|it| it.gateway.check_linearizable().is_err());
+        let level = if lacks_majority && !self.world.plan.corrupts_data() {
+            Level::ONE
+        } else if self.rng.percent(50) {
+            Level::Linearizable
+        } else {
+            self.eventual()
         };
         if self.rng.percent(90) {
-            self.put_in_session(scattered(key), value, level).await;
+            self.put_in_session(at, scattered(key), value, level).await;
             return;
         }
         let request = Request::Delete(v1::DeleteRequest {
@@ -64,17 +71,23 @@ impl Client {
             consistency: self.with_token(level),
             ..v1::DeleteRequest::default()
         });
-        if let Ok(Response::Delete(done)) = self.send(request).await {
+        if let Ok(Response::Delete(done)) = self.send_to(at, request).await {
             self.update_token(done.receipt);
         }
     }
 
-    async fn put_in_session(&mut self, key: i64, value: i64, level: Level) -> Option<()> {
+    async fn put_in_session(
+        &mut self,
+        at: usize,
+        key: i64,
+        value: i64,
+        level: Level,
+    ) -> Option<()> {
         let request = Request::Put(v1::PutRequest {
             consistency: self.with_token(level),
             ..put_request(self.keyspace(), key, value, level)
         });
-        let Ok(Response::Put(done)) = self.send(request).await else {
+        let Ok(Response::Put(done)) = self.send_to(at, request).await else {
             return None;
         };
         self.update_token(done.receipt);
@@ -84,8 +97,8 @@ impl Client {
     /// Writes a new key at an eventual level and awaits it. Every primary must then have committed it.
     pub(super) async fn await_write(&mut self) -> Option<()> {
         let (value, level) = (self.value(), self.eventual());
-        let key = scattered(value);
-        self.put_in_session(key, value, level).await?;
+        let (at, key) = (self.node(), scattered(value));
+        self.put_in_session(at, key, value, level).await?;
         let request = Request::AwaitConverged(v1::AwaitConvergedRequest {
             keyspace: self.keyspace().to_owned(),
             session_token: self.token.clone(),
