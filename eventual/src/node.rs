@@ -481,9 +481,13 @@ impl Inner {
                     .take_hand_over(&replica, primary, hand_over)
                     .await
             }
-            Request::Join(join) => {
+            Request::Join(mut join) => {
                 if !primary && !has_left {
                     return Err(EventualError::NoRange(range));
+                }
+                // Without its log, a former primary cannot seed rows, and would return their values as deleted.
+                if has_left && replica.lacks_log() {
+                    join.states.iter_mut().for_each(|it| it.state.clear());
                 }
                 handle_join(&replica, join).await
             }

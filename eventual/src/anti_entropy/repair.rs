@@ -571,7 +571,12 @@ impl RepairSession<'_> {
             self.result.keys += returned_states.len() as u64;
             // A former primary only hands off its rows. Without its log it cannot seed new ones, and would pass
             // their values on as deleted.
-            if self.replica.is_filled() && self.replica.lacks_log() {
+            if self.replica.lacks_log() {
+                let range = self.replica.range;
+                if self.inner.placement(range)?.incoming == Some(self.inner.node) {
+                    // The log opens soon, and the peer's clock must not be merged without these keys.
+                    return Err(EventualError::Filling(range));
+                }
                 continue;
             }
             let steps = returned_states.into_iter();

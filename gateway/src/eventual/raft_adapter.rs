@@ -21,7 +21,7 @@ use quorate_proto::internal::{
 };
 use quorate_proto::v1::EventualStatus;
 use quorate_raft::machine::ApplyOutcome;
-use quorate_raft::{EventualHandler, EventualResponder, RaftNode};
+use quorate_raft::{EventualHandler, EventualResponder, Group, RaftNode};
 use quorate_storage::engine::{IndexPage, IndexRequest, ScanRequest};
 use quorate_types::causal::{Dots, KeyState};
 use quorate_types::{Mode, NodeId, RangeId, Revision, Ring, Task, Timestamp};
@@ -149,6 +149,28 @@ const CATCH_UP_PAUSE: Duration = Duration::from_millis(5);
 /// Reads committed state from this node's Raft replicas.
 struct RaftCommittedState(RaftNode);
 
+impl RaftCommittedState {
+    /// Whether a replica may have less committed state than an earlier replica of its range on this node.
+    ///
+    /// The eventual store outlives a Raft replica if the range moves away and back, and its clock covers the
+    /// values that the earlier replica had committed. A row that was created without them would delete them.
+    fn may_trail_earlier_replica(&self, group: &Group) -> bool {
+        if group.has_applied_own_addition() {
+            return false;
+        }
+        let (catalog, node) = (self.0.catalog(), self.0.node_id());
+        let Some((_, range)) = catalog.range(group.range_id()) else {
+            return false;
+        };
+        // A moved replica of a successor becomes a primary only once it has a snapshot.
+        let has_missed_split = range.replicas.contains(&node)
+            && !range.lineage.ancestors.is_empty()
+            && group.applied().index == 0;
+        // A leaving replica may have applied its own removal.
+        !has_missed_split && !range.moves.leaving.contains(&node.0)
+    }
+}
+
 #[tonic::async_trait]
 impl CommittedState for RaftCommittedState {
     fn committed(
@@ -157,6 +179,9 @@ impl CommittedState for RaftCommittedState {
         key: &[u8],
     ) -> Result<Option<(KeyState, u64)>, EventualError> {
         if let Some(group) = self.0.group(range) {
+            if self.may_trail_earlier_replica(&group) {
+                return Err(EventualError::Filling(range));
+            }
             let committed = group.committed(key)?;
             return Ok(Some((committed.state, committed.index)));
         }

@@ -1,7 +1,11 @@
 //! Access to a range's committed state for the eventual store: the causal state of keys, and how much of it
 //! is durable on this node.
 
+use std::sync::atomic::Ordering;
+
 use bytes::Bytes;
+use openraft::async_runtime::WatchReceiver;
+use quorate_cluster::replica_ids::generation_of;
 use quorate_storage::engine::{EngineError, ScanRequest, Version};
 use quorate_types::Revision;
 use quorate_types::causal::{Dots, KeyState};
@@ -29,6 +33,22 @@ impl Group {
         let state = machine.key_state(key, table.get(key)?)?;
         let index = table.applied().map_or(0, |position| position.index);
         Ok(CommittedView { state, index })
+    }
+
+    /// Whether this replica has applied the entry that added it to the group, and with it everything that an
+    /// earlier replica on this node had applied. True if there can have been no earlier one.
+    pub fn has_applied_own_addition(&self) -> bool {
+        if generation_of(self.id) == 0 || self.is_addition_applied.load(Ordering::Relaxed) {
+            return true;
+        }
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let members = &metrics.committed_membership_config;
+        let is_applied = members.nodes().any(|(id, _)| *id == self.id)
+            && metrics.last_applied >= *members.log_id();
+        self.is_addition_applied
+            .fetch_or(is_applied, Ordering::Relaxed);
+        is_applied
     }
 
     /// Returns a key's current version, and all dots committed for the key.

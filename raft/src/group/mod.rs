@@ -190,6 +190,8 @@ pub struct Group {
     pub(crate) gate: WriteGate,
     /// Whether a background task is closing a revision.
     pub(crate) is_closing: AtomicBool,
+    /// Caches [`Group::has_applied_own_addition`].
+    pub(crate) is_addition_applied: AtomicBool,
     /// Where the leader's requests come from.
     pub(crate) request_origins: RequestOrigins,
     /// Snapshots that this replica sends on the leader's behalf.

@@ -703,6 +703,7 @@ impl Inner {
             read_rounds: rounds,
             lease: ReadLeaseState::new(self.options.read_lease),
             gate: WriteGate::default(),
+            is_addition_applied: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
             request_origins: RequestOrigins::default(),
             delegated_transfers: DelegatedTransfers::default(),
