@@ -8,10 +8,11 @@ use quorate_client::private_files;
 /// The subdirectories of a data directory. Each may be a symbolic link to another disk.
 const SUBDIRECTORIES: [&str; 3] = ["log", "engine", "audit"];
 /// The prefixes of the names of its other entries.
-const OTHER_ENTRIES: [&str; 6] = [
+const OTHER_ENTRIES: [&str; 7] = [
     "LOCK",
     "catalog.copy",
     "disks.met",
+    "splits.skipped",
     "snapshot-",
     "old-copy",
     "server.log",

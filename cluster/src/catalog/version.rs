@@ -57,6 +57,8 @@ pub const SCALE_DOWN_VERSION: ClusterVersion = ClusterVersion(9);
 
 /// From this version on no node is rolled back to a binary whose engine lacks delta runs.
 pub const DELTA_RUNS_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this cluster version on, a replica may skip a split that it cannot reach through the log.
+pub const SKIPPED_SPLITS_VERSION: ClusterVersion = ClusterVersion(9);
 
 /// From this version on all nodes support restores.
 pub const RESTORES_VERSION: ClusterVersion = ClusterVersion(6);

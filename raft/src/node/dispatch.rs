@@ -224,6 +224,9 @@ impl PeerHandler for Inner {
                 tokio::spawn(async move {
                     inner.await_successor(range).await;
                     inner.handle_envelope(from, envelope);
+                    if inner.group(range).is_none() && inner.disks.peer_fault(from).is_none() {
+                        inner.skip_split_if_stuck(range).await;
+                    }
                 });
             }
         }

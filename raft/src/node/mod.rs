@@ -79,6 +79,7 @@ use crate::node::disks::Disks;
 use crate::node::dispatch::{EventualHandler, ForwardHandler, Inbound};
 use crate::node::health::TaskFailures;
 use crate::node::rebalance::auto_split::NextMeasurement;
+use crate::node::rebalance::missed_splits::MissedSplits;
 use crate::node::rebalance::range_sizes::SizeRequests;
 use crate::node::status::{DiskSpace, DiskSpaceProbe, NodeLoad, NodeLoadProbe};
 
@@ -215,6 +216,9 @@ pub enum StartError {
     /// The records of peer disks cannot be read.
     #[error("failed to read peer disk IDs: {0}")]
     PeerDisks(#[source] std::io::Error),
+    /// The list of skipped splits cannot be read or written.
+    #[error("failed to access the list of skipped splits: {0}")]
+    SkippedSplits(#[source] std::io::Error),
     /// This node's disk ID could not be persisted.
     #[error("failed to persist the disk ID: {0}")]
     OwnDisk(String),
@@ -249,6 +253,7 @@ pub(crate) struct Inner {
     pub(crate) catalog: watch::Sender<Arc<CatalogView>>,
     /// Ranges that have ended, which the catalog may not reflect yet.
     pub(crate) ended: Mutex<BTreeSet<RangeId>>,
+    pub(crate) missed_splits: MissedSplits,
     pub(crate) next_measurement: NextMeasurement,
     pub(crate) size_requests: SizeRequests,
     /// The epoch of the catalog copy on disk.
@@ -355,6 +360,7 @@ impl RaftNode {
                 hashing: Arc::default(),
                 catalog: watch::Sender::default(),
                 ended: Mutex::default(),
+                missed_splits: MissedSplits::default(),
                 next_measurement: NextMeasurement::default(),
                 size_requests: SizeRequests::default(),
                 saved_epoch: Mutex::default(),
@@ -386,6 +392,7 @@ impl RaftNode {
         });
         let raft_node = RaftNode { inner };
         raft_node.inner.load_catalog_copy()?;
+        raft_node.inner.load_skipped_splits()?;
         raft_node.inner.load_disks().await?;
         let known = raft_node.inner.register_peers();
         if raft_node.inner.is_member() {

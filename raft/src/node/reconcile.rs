@@ -475,6 +475,7 @@ impl Inner {
         let all = ranges.map(|range| range.id).chain([RangeId::META]);
         let mut assigned: BTreeSet<RangeId> = all
             .filter(|range| view.replica_role(*range, self.node).is_some())
+            .filter(|range| !self.missed_splits.is_skipped(*range))
             .collect();
         // In cluster versions without moves, a node never gives up its meta range replica.
         if view.cluster_version() < MOVES_VERSION {
@@ -504,7 +505,7 @@ impl Inner {
 
     /// Deletes a range's data. The log goes first, so that a restart finds either the engine's complete,
     /// self-contained state or nothing.
-    async fn drop_data(&self, range: RangeId) {
+    pub(crate) async fn drop_data(&self, range: RangeId) {
         let (sender, removed) = oneshot::channel();
         let done = Box::new(move |result| {
             // The receiver waits below.

@@ -6,6 +6,7 @@ pub(crate) mod auto_split;
 pub(crate) mod leader_balance;
 pub(crate) mod load_split;
 pub(crate) mod merges;
+pub(crate) mod missed_splits;
 pub(crate) mod moves;
 pub(crate) mod range_costs;
 pub(crate) mod range_sizes;

@@ -181,7 +181,9 @@ impl Inner {
             }
             let stored = self.engine.has_range(range.0);
             let exists = stored.map_err(|source| StartError::Engine { range, source })?;
-            if exists && view.replica_role(range, self.node).is_some() {
+            let is_dropped = |parent: &RangeId| self.has_dropped_skipped(*parent);
+            let may_open = exists || successor.lineage.parents.iter().all(is_dropped);
+            if may_open && view.replica_role(range, self.node).is_some() {
                 self.open_group(view, range, &successor.interval, &[])
                     .await?;
             }

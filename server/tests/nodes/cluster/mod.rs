@@ -29,6 +29,7 @@ mod level_matrix;
 mod levels;
 mod long_lineages;
 mod merges;
+mod missed_splits;
 mod mixed_merges;
 mod mixed_splits;
 mod mixed_transactions;

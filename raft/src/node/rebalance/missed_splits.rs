@@ -1,0 +1,183 @@
+//! Lets a replica skip a split that it cannot reach through the log.
+//!
+//! A range that has ended sends no snapshots. A replica that needs one normally waits until a majority has
+//! started the successors and the catalog has dropped the parent. If that majority needs this very replica,
+//! because another node has failed, the keys would stay unavailable. The replica therefore deletes its copy of
+//! the parent early, and opens empty successors, which vote and receive snapshots.
+//!
+//! This is safe because a message from a successor proves that the parent's `End` entry is committed, and a
+//! replica whose log lacks that entry was not part of the majority that stores it. The decision is persisted
+//! first, so that a restart never reopens the parent without its vote.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::EntryPayload;
+use parking_lot::Mutex;
+use quorate_cluster::version::SKIPPED_SPLITS_VERSION;
+use quorate_proto::internal::command::Operation;
+use quorate_storage::disk::run_in_background;
+use quorate_types::{RangeId, boxed_future, chain};
+use tokio::time::Instant;
+
+use crate::consensus::types::decode_entry;
+use crate::group::Group;
+use crate::node::{Inner, StartError, checksummed_file};
+
+const FILE: &str = "splits.skipped";
+/// How long the parent's log must receive no entry while a successor is sending messages.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum size of one read of the parent's log.
+const READ_MAX_BYTES: u64 = 1 << 20;
+
+/// The contents of [`FILE`].
+#[derive(prost::Message)]
+struct SkippedFile {
+    #[prost(uint64, repeated, tag = "1")]
+    parents: Vec<u64>,
+}
+
+/// The splits that have happened on other nodes but not on this one.
+#[derive(Debug, Default)]
+pub(crate) struct MissedSplits {
+    /// For each parent, the last index of its log and the time since which that has not changed.
+    progress: Mutex<BTreeMap<RangeId, (Option<u64>, Instant)>>,
+    /// The parents whose replicas this node has given up.
+    skipped: Mutex<BTreeSet<RangeId>>,
+}
+
+impl MissedSplits {
+    /// Whether this node has given up its replica of `parent`.
+    pub(crate) fn is_skipped(&self, parent: RangeId) -> bool {
+        self.skipped.lock().contains(&parent)
+    }
+
+    /// Records the last index of a parent's log. Returns whether it has not changed for too long.
+    fn is_stuck(&self, parent: RangeId, last: Option<u64>) -> bool {
+        let mut progress = self.progress.lock();
+        let known = progress.entry(parent).or_insert((last, Instant::now()));
+        if known.0 != last {
+            *known = (last, Instant::now());
+        }
+        known.1.elapsed() >= PROGRESS_TIMEOUT
+    }
+}
+
+impl Inner {
+    /// Loads the skipped parents. Must run before any replica opens.
+    pub(crate) fn load_skipped_splits(&self) -> Result<(), StartError> {
+        let path = self.options.dir.join(FILE);
+        let file = checksummed_file::read::<SkippedFile>(&*self.env.disk, &path);
+        let parents = file.map_err(StartError::SkippedSplits)?.unwrap_or_default();
+        for parent in parents.parents {
+            self.record_skipped(RangeId(parent));
+        }
+        Ok(())
+    }
+
+    fn record_skipped(&self, parent: RangeId) {
+        self.missed_splits.skipped.lock().insert(parent);
+        self.record_ended(parent);
+    }
+
+    /// Whether a skipped parent's replica is gone, so that its successors may open empty.
+    pub(crate) fn has_dropped_skipped(&self, parent: RangeId) -> bool {
+        self.missed_splits.is_skipped(parent)
+            && self.group(parent).is_none()
+            && matches!(self.engine.has_range(parent.0), Ok(false))
+    }
+
+    /// Handles a Raft message for a `successor` that is not open on this node.
+    #[boxed_future]
+    pub(crate) async fn skip_split_if_stuck(&self, successor: RangeId) {
+        let view = self.catalog.borrow().clone();
+        let parents = view.range(successor).map(|(_, it)| &it.lineage.parents[..]);
+        // A merge holds the logs of its two parents, so every replica can reach their ends.
+        let (Some(&[parent]), Some(this)) = (parents, self.this()) else {
+            return;
+        };
+        let progress = &self.missed_splits.progress;
+        progress.lock().retain(|it, _| view.range(*it).is_some());
+        if view.cluster_version() < SKIPPED_SPLITS_VERSION || self.missed_splits.is_skipped(parent)
+        {
+            return;
+        }
+        let last = self.log.group(parent.0).last().map(|id| id.index);
+        if !self.missed_splits.is_stuck(parent, last) {
+            return;
+        }
+        progress.lock().remove(&parent);
+        if let Err(error) = this.skip_split(parent).await {
+            tracing::warn!(range = %parent, error = %chain(&error), "failed to skip a missed split");
+        }
+    }
+
+    async fn skip_split(self: &Arc<Self>, parent: RangeId) -> Result<(), StartError> {
+        // This saves the catalog that lists the successors.
+        self.reconcile().await?;
+        let opening = self.opening.lock().await;
+        let Some(group) = self.group(parent) else {
+            return Ok(());
+        };
+        if self.has_end_entry(&group)? {
+            return Ok(());
+        }
+        // A running replica could still acknowledge the entry.
+        if let Err(error) = group.raft.shutdown().await {
+            tracing::warn!(range = %parent, %error, "failed to shut down closed replica");
+        }
+        self.groups.write().remove(&parent);
+        if !self.has_end_entry(&group)? {
+            tracing::info!(range = %parent, "missed a split; catching up from the successor ranges");
+            let saved = self.save_skipped(parent).await;
+            saved.map_err(StartError::SkippedSplits)?;
+            self.record_skipped(parent);
+            self.drop_data(parent).await;
+        }
+        drop(opening);
+        self.reconcile().await
+    }
+
+    /// Whether a replica has applied an `End` entry, or has one in its log.
+    fn has_end_entry(&self, group: &Group) -> Result<bool, StartError> {
+        let (range, log) = (group.range, self.log.group(group.range.0));
+        let failed = |source| StartError::Restore { range, source };
+        let applied = group.applied();
+        let mut next = log.first_index().unwrap_or(0).max(applied.index + 1);
+        let end = log.last().map_or(0, |id| id.index + 1);
+        while next < end && !applied.has_ended {
+            let entries = log.read(next..end, READ_MAX_BYTES);
+            let entries = entries.map_err(|error| failed(io::Error::other(error)))?;
+            next += entries.len().max(1) as u64;
+            for entry in entries {
+                let entry = decode_entry(entry.term, entry.index, entry.payload).map_err(failed)?;
+                if let EntryPayload::Normal(command) = entry.payload
+                    && let Ok(command) = command.decode()
+                    && matches!(command.operation, Some(Operation::End(_)))
+                {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(applied.has_ended)
+    }
+
+    /// Persists `parent` and the earlier skipped parents that the catalog still lists.
+    async fn save_skipped(&self, parent: RangeId) -> io::Result<()> {
+        let view = self.catalog.borrow().clone();
+        let mut parents = self.missed_splits.skipped.lock().clone();
+        // The catalog on disk may still list a parent that a newer one has dropped.
+        let is_saved = *self.saved_epoch.lock() >= view.epoch();
+        parents.retain(|it| !is_saved || view.range(*it).is_some());
+        parents.insert(parent);
+        let file = SkippedFile {
+            parents: parents.into_iter().map(|it| it.0).collect(),
+        };
+        let (disk, path) = (self.env.disk.clone(), self.options.dir.join(FILE));
+        let write = move || checksummed_file::write(&*disk, &path, &file);
+        let written = run_in_background(&*self.env.disk, "skipped-splits", write).await?;
+        written.unwrap_or_else(|| Err(io::Error::other("the writer thread panicked")))
+    }
+}
