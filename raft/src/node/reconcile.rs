@@ -437,10 +437,29 @@ impl Inner {
             return Ok(());
         }
         let _opening = self.opening.lock().await;
+        let view = self.saved_catalog().await?;
+        self.match_groups_to(view).await
+    }
+
+    /// Like `reconcile`, but first deletes leftover data. Both steps must use the same catalog, although a
+    /// newer one may arrive while they wait for the disk.
+    pub(crate) async fn reconcile_at_startup(self: &Arc<Self>) -> Result<(), StartError> {
+        let _opening = self.opening.lock().await;
+        let view = self.saved_catalog().await?;
+        self.drop_leftovers(&view).await?;
+        self.match_groups_to(view).await
+    }
+
+    /// Persists and returns the current catalog. After a crash, a node must not act on an older catalog than
+    /// it did before.
+    async fn saved_catalog(self: &Arc<Self>) -> Result<Arc<CatalogView>, StartError> {
         let view = self.catalog.borrow().clone();
-        // Persist first: after a crash, a node must not act on an older catalog than it did before.
         let saved = self.save_catalog_copy(&view).await;
         saved.map_err(StartError::CatalogCopy)?;
+        Ok(view)
+    }
+
+    async fn match_groups_to(self: &Arc<Self>, view: Arc<CatalogView>) -> Result<(), StartError> {
         if view.cluster_version() >= DELTA_RUNS_VERSION {
             self.engine.enable_delta_runs();
         }
@@ -523,15 +542,14 @@ impl Inner {
 
     /// Deletes data that a crash left behind for replicas no longer assigned to this node. This must run
     /// before other replicas open, since they may cover the same keys.
-    pub(crate) async fn drop_leftovers(&self) -> Result<(), StartError> {
-        let view = self.catalog.borrow().clone();
-        if view.cluster_version() < MOVES_VERSION || !self.is_member() {
+    async fn drop_leftovers(&self, view: &CatalogView) -> Result<(), StartError> {
+        if view.cluster_version() < MOVES_VERSION {
             return Ok(());
         }
         let is_range = |range: &RangeId| range.0 > 0 && range.0 < view.wire().next_range;
         let logs = self.log.groups().into_iter().map(RangeId);
         let stored: BTreeSet<RangeId> = logs.chain(self.stored_ranges()?).collect();
-        let assigned = self.assigned_ranges(&view);
+        let assigned = self.assigned_ranges(view);
         let leftovers = stored.difference(&assigned).filter(|range| is_range(range));
         // Skip the meta range, which is already open and will be closed normally.
         for range in leftovers.filter(|range| self.group(**range).is_none()) {
