@@ -99,7 +99,7 @@ pub trait Peers: Send + Sync {
 pub struct RangePlacement {
     /// Its primaries and stand-ins.
     pub holders: Holders,
-    /// Its initial primaries, which need no filling.
+    /// Its initial primaries, which need no filling. One that is leaving counts until it has handed off its data.
     pub initial_primaries: Vec<NodeId>,
     /// The node to which a replica is being moved.
     pub incoming: Option<NodeId>,

@@ -448,10 +448,8 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
             let placement = RangePlacement {
                 holders,
                 // An initial member that has since lost its disk must be filled like a new replica.
-                initial_primaries: range
-                    .replicas
-                    .iter()
-                    .copied()
+                initial_primaries: (range.replicas.iter().copied())
+                    .chain(range.moves.leaving.iter().copied().map(NodeId))
                     .filter(is_initial_member)
                     .collect(),
                 incoming: range.moves.current.map(|current| NodeId(current.to)),
