@@ -77,6 +77,14 @@ impl Peers for RaftPeers {
                 return Err(PeerFailure::NotSent(to));
             }
             Some(Request::Decide(_)) => self.0.call_peer(to, range, request, timeout).await,
+            // A node repairs one range at a time, so it must not wait for a peer that has failed meanwhile.
+            Some(
+                Request::TreeRoot(_)
+                | Request::TreeLeaves(_)
+                | Request::TreeKeys(_)
+                | Request::Join(_)
+                | Request::ClockMerge(_),
+            ) if self.reachable(to) => self.0.call_peer(to, range, request, timeout).await,
             Some(_) | None => self.0.request(to, range, request, timeout).await,
         };
         response.map_err(|error| match error {
