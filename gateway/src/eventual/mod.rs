@@ -554,6 +554,7 @@ impl Gateway {
         let quorum = Quorum {
             copies: read.copies,
             strict: false,
+            is_write: false,
         };
         if let Some(response) = self
             .forward_read(key_ref.range, context, quorum, request)

@@ -74,6 +74,7 @@ impl Gateway {
         let quorum = Quorum {
             copies,
             strict: true,
+            is_write: false,
         };
         Box::pin(self.forward_read(range, context, quorum, request)).await
     }

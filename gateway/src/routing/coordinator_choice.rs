@@ -13,6 +13,8 @@ pub(crate) struct Quorum {
     pub(crate) copies: Copies,
     /// Whether only primaries count.
     pub(crate) strict: bool,
+    /// Whether the coordinator needs its disk.
+    pub(crate) is_write: bool,
 }
 
 impl Quorum {
@@ -24,7 +26,11 @@ impl Quorum {
             // A linearizable update needs the leader, which can be any primary.
             None => (Copies::All, true),
         };
-        Quorum { copies, strict }
+        Quorum {
+            copies,
+            strict,
+            is_write: true,
+        }
     }
 
     fn size(self, primaries: usize) -> usize {
@@ -68,8 +74,12 @@ impl Gateway {
         let local_shortfall = shortfall(local_id);
         let mut others = range.replicas.clone();
         others.retain(|other| {
-            // A holder gains nothing by forwarding to another slow disk.
-            let wins_tie = !is_replica || !is_suitable && !node.is_disk_slow(*other);
+            // A slow disk may not accept a write at all, so a stand-in that can store it does so itself.
+            let wins_tie = if node.is_disk_slow(*other) {
+                !is_replica && (!quorum.is_write || node.is_disk_slow(local_id))
+            } else {
+                !is_suitable
+            };
             *other != local_id
                 && node.is_routable(*other)
                 && shortfall(*other) < local_shortfall + usize::from(wins_tie)
@@ -81,6 +91,7 @@ impl Gateway {
         others.sort_by_cached_key(|other| {
             (
                 shortfall(*other),
+                quorum.is_write && node.is_disk_slow(*other),
                 node.is_relayed(*other),
                 !node.peer_steady(*other),
                 node.distances().round_trip_to(*other),

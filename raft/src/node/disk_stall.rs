@@ -16,6 +16,7 @@ use quorate_types::NodeId;
 use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
 
+use crate::group::Group;
 use crate::node::alarms::AlarmSubject;
 use crate::node::{Inner, RaftNode};
 
@@ -92,24 +93,24 @@ impl Inner {
         }
     }
 
-    /// While the disk is stalled, transfers the leadership of active ranges to healthy nodes. Such a
-    /// leader still commits through its followers, but cannot flush and would run out of memory. If it reaches too few
-    /// healthy followers to commit, it does so as soon as the disk is slow.
+    /// Transfers the leadership of active ranges that slow disks hold up.
     pub(crate) async fn shed_leadership(self: Arc<Self>) {
         loop {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-            if !self.is_disk_slow(self.node) {
+            let mut nodes = self.peers().into_iter().chain([self.node]);
+            if !nodes.any(|node| self.is_disk_slow(node)) {
                 continue;
             }
             let mut led = self.all_groups();
             led.retain(|group| {
                 !group.is_quiesced()
                     && group.is_leader()
-                    && (self.is_disk_stalled() || !group.is_quorum(|node| self.is_healthy(node)))
+                    && self.is_held_up(group)
                     && group
                         .raft
                         .voter_ids()
                         .map(node_of)
+                        .filter(|node| *node != self.node)
                         .any(|node| self.is_healthy(node) && self.can_lead(group, node))
             });
             let deadline = Instant::now() + TRANSFER_TIMEOUT;
@@ -118,6 +119,15 @@ impl Inner {
                 .map(|it| self.transfer_group_leadership(it, deadline));
             futures::future::join_all(transfers).await;
         }
+    }
+
+    /// Whether a disk keeps this node from leading `group`. A leader whose own disk is stalled still commits
+    /// through its followers, but cannot flush and would run out of memory. A leader whose quorum depends on a
+    /// slow disk cannot commit, and check-quorum does not depose it.
+    fn is_held_up(&self, group: &Group) -> bool {
+        let is_affected =
+            self.is_disk_slow(self.node) || group.is_quorum(|node| self.is_connected_to(node));
+        self.is_disk_stalled() || is_affected && !group.is_quorum(|node| self.is_healthy(node))
     }
 
     /// Whether the disk of `node`, which may be this node, is slow or stalled.
