@@ -39,7 +39,7 @@ pub(super) async fn call_leader(
 }
 
 /// Waits until this replica no longer follows `leader`, and returns the new leader, if known.
-async fn next_leader(raft: &RangeRaft, leader: NodeId) -> Option<NodeId> {
+pub(super) async fn next_leader(raft: &RangeRaft, leader: NodeId) -> Option<NodeId> {
     let mut metrics = raft.server_metrics();
     loop {
         let current = metrics.borrow_watched().current_leader.map(node_of);

@@ -220,7 +220,14 @@ impl Inner {
     async fn confirm_as_leader(&self) -> Result<Barrier, ReadError> {
         let round = async {
             let round = tokio::time::timeout(self.timeout(), self.round());
-            round.await.unwrap_or(Err(ReadError::NoMajority))
+            // Later reads wait for this round, so it must end when another node can serve them.
+            tokio::select! {
+                biased;
+                result = round => result.unwrap_or(Err(ReadError::NoMajority)),
+                hint = leader_calls::next_leader(&self.raft, node_of(self.id)) => {
+                    Err(ReadError::NotLeader { hint })
+                }
+            }
         };
         if FaultyLeases::are_planted() {
             self.faulty_leases

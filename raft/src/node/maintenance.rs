@@ -164,15 +164,13 @@ impl Inner {
             }
             let measured = |id: &NodeId| self.inbound.round_trip(*id).unwrap_or_default();
             let farthest = others.iter().map(measured).max().unwrap_or_default();
-            // Treat an unreachable voter as the farthest.
-            let awaited = others.iter().map(|id| {
-                if self.inbound.is_alive(*id) {
-                    measured(id)
-                } else {
-                    farthest
-                }
-            });
-            let majority = pace::nearest_majority(awaited.collect());
+            // An unreachable voter counts as the farthest reachable one. Its own round-trip time is no longer
+            // measured, so a past delay would stretch election timeouts for as long as the partition lasts.
+            let alive = others.iter().filter(|id| self.inbound.is_alive(**id));
+            let mut awaited: Vec<Duration> = alive.map(measured).collect();
+            let farthest_alive = awaited.iter().copied().max().unwrap_or_default();
+            awaited.resize(others.len(), farthest_alive);
+            let majority = pace::nearest_majority(awaited);
             group.pace.update(majority, farthest, heartbeat);
         }
     }
