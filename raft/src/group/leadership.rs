@@ -166,7 +166,7 @@ impl Group {
         });
     }
 
-    /// Updates [`Group::stalled_for`]. A leader without a quorum counts as no leader.
+    /// Updates [`Group::stalled_for`]. A leader that is unreachable or has no quorum counts as no leader.
     pub(crate) fn check_progress(&self, leader_lacks_quorum: bool) {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

@@ -78,8 +78,10 @@ impl Inner {
         for group in active {
             group.check_quorum(|node| self.is_connected_to(node));
             group.check_transfer();
-            let lacks_quorum =
-                |leader| self.is_connected_to(leader) && !self.keeps_quorum(group, leader);
+            let lacks_quorum = |leader| match self.inbound.routes.get(leader) {
+                Some(route) => !group.is_quorum(|voter| !route.disconnected.contains(&voter.0)),
+                None => !self.keeps_quorum(group, leader),
+            };
             group.check_progress(group.leader().is_some_and(lacks_quorum));
         }
         let reported = active.iter().filter(|group| {

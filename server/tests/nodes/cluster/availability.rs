@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_cluster::transport::SimulatedNetwork;
 use quorate_gateway::Limits;
-use quorate_proto::v1::{self, pipeline_request::Request};
+use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::{NodeId, RangeId};
 use tokio::time::{Instant, sleep};
 
@@ -335,7 +335,7 @@ async fn a_write_does_not_count_a_disk_that_has_not_synced() {
         .request_with_timeout(stalled, RECOVERY, write())
         .await
         .unwrap();
-    let v1::pipeline_response::Response::Put(response) = response else {
+    let Response::Put(response) = response else {
         panic!("{response:?}");
     };
     let replicas = response.receipt.unwrap().replicas;
@@ -411,4 +411,90 @@ async fn an_increment_on_a_stalled_disk_ends_at_its_deadline() {
     // It folds the first increment, so it must not be replicated before it is synced.
     increment().await.unwrap().unwrap_err();
     increment().await.unwrap().unwrap();
+}
+
+/// Starts five nodes with five replicas of the keyspace `five`. Returns the nodes' indexes, the leader first.
+async fn start_five(seed: u64) -> (TestCluster, [usize; 5]) {
+    let world = start(seed, 5).await;
+    let options = v1::KeyspaceOptions {
+        replication: 5,
+        ..v1::KeyspaceOptions::default()
+    };
+    world.create("five", options).await;
+    let leader = prepare(&world, "five", false).await;
+    (world, [0, 1, 2, 3, 4].map(|place| (leader + place) % 5))
+}
+
+/// Blocks all links except those between `hub` and `spokes`.
+fn connect_only(world: &TestCluster, hub: usize, spokes: &[usize]) {
+    world.network.heal();
+    for one in 0..world.nodes.len() {
+        for other in (0..world.nodes.len()).filter(|other| *other != hub) {
+            if one != hub || !spokes.contains(&other) {
+                world.network.partition(&[id(one)], &[id(other)]);
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_quorum_needs_a_stalled_follower_transfers_leadership() {
+    let (world, [leader, stalled, hub, fourth, fifth]) = start_five(37).await;
+    world
+        .network
+        .partition(&[id(leader)], &[id(fourth), id(fifth)]);
+    world.disks[stalled].set_sync_latency(Duration::from_secs(25));
+    // The first write reveals the stall.
+    serves(&world, "five", &[hub]).await;
+    assert!(serves(&world, "five", &[hub]).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn explain_reports_a_hub_whose_log_is_too_old_for_it_to_be_elected() {
+    let (world, [leader, hub, spoke, other_spoke, _]) = start_five(41).await;
+    world.isolate(hub);
+    world.put(leader, "five", KEY, "missed").await;
+    connect_only(&world, hub, &[spoke, other_spoke]);
+    sleep(2 * RECOVERY).await;
+    let explain = v1::ExplainRequest {
+        keyspace: "five".to_owned(),
+        key: None,
+    };
+    let levels = world.gateways[spoke].explain(&explain).unwrap().levels;
+    assert!(!levels[0].servable, "{:?}", levels[0]);
+    assert!(!serves(&world, "five", &[spoke]).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_past_delay_of_a_disconnected_peer_does_not_slow_an_election() {
+    let (world, [leader, hub, spoke, delayed, _]) = start_five(43).await;
+    let set_delay = |delay| {
+        for node in 0..5 {
+            world.network.set_link_latency(id(node), id(delayed), delay);
+        }
+    };
+    set_delay(Duration::from_millis(1_500));
+    sleep(3 * RECOVERY).await;
+    world.put(leader, "five", KEY, "value").await;
+    connect_only(&world, hub, &[leader, spoke]);
+    set_delay(Duration::ZERO);
+    sleep(RECOVERY).await;
+    assert!(serves(&world, "five", &[hub]).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stand_in_does_not_forward_a_write_to_a_stalled_replica() {
+    let world = start(47, 4).await;
+    let (replicas, _) = world.replicas("default", KEY);
+    let stand_in = (0..4).find(|it| !replicas.contains(it)).unwrap();
+    world.disks[replicas[0]].set_sync_latency(Duration::from_secs(25));
+    world.put(replicas[1], "default", KEY, "value").await;
+    connect_only(&world, stand_in, &replicas[..1]);
+    sleep(RECOVERY).await;
+    let write = at_level(put("default", KEY, "value"), "eventual:one");
+    let response = world.request_with_timeout(stand_in, RECOVERY, write).await;
+    let Ok(Response::Put(put)) = response else {
+        panic!("{response:?}");
+    };
+    assert_eq!(put.receipt.unwrap().node, id(stand_in).0);
 }
