@@ -112,8 +112,10 @@ pub(crate) async fn run(gateway: WeakGateway) {
             if within_limit.get(&range.id) == Some(&now) {
                 continue;
             }
+            // A replica that is still being filled scans another one, whose changes it does not count.
+            let is_filled = gateway.eventual().is_filled(range.id);
             let error = gateway.evict(&budget, &mut scan_time).await.err();
-            if error.is_none() {
+            if error.is_none() && is_filled {
                 within_limit.insert(range.id, now);
             }
             let error = error.map(|error| error.to_string());
