@@ -7,6 +7,7 @@
 pub(crate) mod batching;
 pub(crate) mod dedup;
 pub(crate) mod estimates;
+mod late_writes;
 pub(crate) mod latency;
 pub(crate) mod read;
 pub(crate) mod removal;
@@ -30,6 +31,7 @@ use quorate_types::{Ack, Author, Copies, NodeId, RangeId, RequestId, Revision, T
 use tokio::time::Instant;
 
 use crate::coordinator::dedup::{AppliedRecord, DedupLookup};
+use crate::coordinator::late_writes::written_since;
 use crate::coordinator::read::{ReadRequest, SessionRequirement};
 use crate::coordinator::removal::Removal;
 use crate::coordinator::replicate::{Progress, Replication, StoredWrite, Waiter};
@@ -373,6 +375,11 @@ impl EventualNode {
             author: request.author,
         };
         let has_prerequisites = !request.strong.is_empty() && placement.policy.is_typed();
+        let committed = if request.sent_at.is_some() && request.session.is_coarse {
+            self.committed_key(request)?
+        } else {
+            KeyState::default()
+        };
         let mut planned_from = None;
         let mut removal = None;
         let plan_deltas = |current_state: &KeyState, actor, last| {
@@ -380,7 +387,10 @@ impl EventualNode {
             if !known.context().is_empty() {
                 view.to_mut().join(known);
             }
-            let planned = planned(request, placement, &view, actor, last)?;
+            let later = request.sent_at.map_or_else(Dots::new, |sent_at| {
+                written_since(sent_at, &request.session.dots, &view, &committed)
+            });
+            let planned = planned(request, placement, &view, &later, actor, last)?;
             removal = (request.update == Update::Delete)
                 .then(|| Removal::classify(placement.policy, &view, &planned, request.timestamp));
             planned_from = has_prerequisites.then(|| view.into_owned());
@@ -405,6 +415,16 @@ impl EventualNode {
         })
     }
 
+    /// The committed state of a write's key. It is empty while the range has no open replica here: failing a
+    /// stored write because its range just ended would cause a duplicate.
+    fn committed_key(&self, request: &WriteRequest) -> Result<KeyState, EventualError> {
+        let committed_state = &self.inner.committed_state;
+        match committed_state.committed(request.range, &request.key) {
+            Err(EventualError::NoRange(_) | EventualError::Filling(_)) => Ok(KeyState::default()),
+            committed => Ok(committed?.unwrap_or_default().0),
+        }
+    }
+
     /// The values that the log may need before it can apply these deltas, judged by the local committed
     /// state.
     fn prerequisites(
@@ -414,15 +434,7 @@ impl EventualNode {
         view: &KeyState,
         deltas: &[Bytes],
     ) -> Result<Vec<Bytes>, EventualError> {
-        let committed_state = &self.inner.committed_state;
-        let committed = match committed_state.committed(request.range, &request.key) {
-            // The write is already stored. Failing it because the range just ended would cause a duplicate.
-            Err(EventualError::NoRange(_) | EventualError::Filling(_)) => None,
-            committed => committed?,
-        };
-        let committed = committed
-            .map(|(committed, _)| committed)
-            .unwrap_or_default();
+        let committed = self.committed_key(request)?;
         let deltas: Result<Vec<Delta>, _> = deltas.iter().map(Delta::decode).collect();
         let prerequisites =
             missing_concurrent_deltas(placement.policy, view, committed.context(), &deltas?);
@@ -502,36 +514,17 @@ fn dots_of(deltas: &[Bytes]) -> Result<Dots, EventualError> {
     dots.collect()
 }
 
-/// The dots of values written after a session's write was forwarded here. A value that the session has seen is
-/// earlier, even if a fast clock gave it a later timestamp.
-fn written_since(request: &WriteRequest, current_state: &KeyState) -> Dots {
-    let Some(sent_at) = request.sent_at else {
-        return Dots::new();
-    };
-    // A long session names the values that the log has committed only by a revision.
-    let revision = request
-        .session
-        .dots
-        .counters(Actor::LOG)
-        .map_or(0, |counters| counters.top());
-    let sent_at = sent_at.max(Timestamp(revision));
-    let later = current_state
-        .live()
-        .filter(|(dot, value)| value.timestamp > sent_at && !request.session.dots.contains(*dot));
-    later.map(|(dot, _)| *dot).collect()
-}
-
-/// Plans the deltas of a write.
+/// Plans the deltas of a write. Without a causal context, it keeps the values in `later`.
 fn planned(
     request: &WriteRequest,
     placement: &RangePlacement,
     current_state: &KeyState,
+    later: &Dots,
     actor: Actor,
     last: u64,
 ) -> Result<Vec<PlannedDelta>, EventualError> {
     let limits = Limits::default();
     let session;
-    let later = written_since(request, current_state);
     // For a coarse session, `current_state` already includes the writes that it has seen.
     let state_covers_session = request.session.dots.is_empty() || request.session.is_coarse;
     let seen = match &request.seen {
@@ -539,7 +532,7 @@ fn planned(
         // As if the coordinator had caught up with the session.
         None => {
             session = {
-                let mut seen = current_state.context().without(&later);
+                let mut seen = current_state.context().without(later);
                 if !state_covers_session {
                     Context::refuse_unwritten(&request.session.dots, actor, last)?;
                     seen.union(&request.session.dots);

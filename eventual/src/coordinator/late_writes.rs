@@ -1,0 +1,57 @@
+//! Protects newer values from a forwarded write that arrives late, after its gateway has retried elsewhere and
+//! its session has moved on.
+
+use quorate_types::Timestamp;
+use quorate_types::causal::{Actor, Dot, Dots, KeyState};
+
+/// The dots of the values in `view` that were written after `sent_at`. A value that the `session` has seen is
+/// earlier, even if a fast clock gave it a later timestamp.
+///
+/// A long session names committed values only by a revision. The log caps a value's timestamp at the revision
+/// of its entry, so the `committed` state shows which values that covers.
+pub(super) fn written_since(
+    sent_at: Timestamp,
+    session: &Dots,
+    view: &KeyState,
+    committed: &KeyState,
+) -> Dots {
+    let revision = Timestamp(session.counters(Actor::LOG).map_or(0, |it| it.top()));
+    let covered = committed.live().filter(|(_, it)| it.timestamp <= revision);
+    let covered: Dots = covered.map(|(dot, _)| *dot).collect();
+    let is_seen = |dot: Dot| session.contains(dot) || covered.contains(dot);
+    let later = view
+        .live()
+        .filter(|(dot, value)| value.timestamp > sent_at.max(revision) && !is_seen(*dot));
+    later.map(|(dot, _)| *dot).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_types::Author;
+    use quorate_types::causal::Value;
+
+    use super::*;
+
+    #[test]
+    fn a_value_from_a_fast_clock_is_not_later_than_the_revision_that_committed_it() {
+        let dot = |counter| Dot::new(Actor { disk: 1, start: 1 }, counter);
+        let state = |timestamps: [u64; 2]| {
+            let value = |timestamp| Value {
+                payload: "value".into(),
+                timestamp: Timestamp(timestamp),
+                expiry: None,
+                author: Author::NONE,
+            };
+            let values = [dot(1), dot(2)].into_iter().zip(timestamps.map(value));
+            KeyState::new(values, Dots::new())
+        };
+        let session = [Dot::new(Actor::LOG, 100)].into_iter().collect();
+        let later = written_since(
+            Timestamp(150),
+            &session,
+            &state([400, 410]),
+            &state([100, 160]),
+        );
+        assert_eq!(later, [dot(2)].into_iter().collect());
+    }
+}
