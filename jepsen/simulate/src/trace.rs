@@ -83,6 +83,18 @@ pub(crate) struct MessageEvent {
     pub(crate) envelope: Envelope,
 }
 
+/// Each write becomes a line that does not affect the hash. The nodes' logs use this.
+impl std::io::Write for Trace {
+    fn write(&mut self, text: &[u8]) -> std::io::Result<usize> {
+        self.keep(|| TraceEvent::Event(String::from_utf8_lossy(text).trim().to_owned()));
+        Ok(text.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
 impl Trace {
     /// Creates an empty trace. If `keep_lines` is set, it keeps readable lines.
     pub fn new(keep_lines: bool) -> Trace {

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use quorate_simulate::{Options, Outcome, Plan, RunHandle, RunStats};
 use serde_json::json;
 
+use crate::cli::cluster::server::log_filter;
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::output::Output;
@@ -298,6 +299,13 @@ fn bar(seeds: u64, output: &Output) -> ProgressBar {
 
 fn trace(args: &SimulateArgs, which: TraceFilter, mut output: Output) -> Result<(), CliError> {
     let running = RunHandle::new(true);
+    let trace = running.trace.clone();
+    tracing_subscriber::fmt()
+        .with_env_filter(log_filter("off")?)
+        .without_time()
+        .with_ansi(false)
+        .with_writer(move || trace.clone())
+        .init();
     let plan = Plan::from_seed(args.seeds.start, &args.options());
     let outcome = quorate_simulate::run(&plan, &running);
     let passed = outcome.problems.is_empty();

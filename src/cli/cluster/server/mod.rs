@@ -232,16 +232,20 @@ fn reexec_without_huge_pages() {
     drop(error);
 }
 
-fn log_to_stderr(format: LogFormat) -> Result<(), CliError> {
-    let directives = std::env::var(LOG_VARIABLE).unwrap_or_else(|_| LOG_DEFAULT.to_owned());
-    let filter = EnvFilter::try_new(&directives).map_err(|error| {
+/// The log filter from the environment, or else `default`.
+pub(in crate::cli) fn log_filter(default: &str) -> Result<EnvFilter, CliError> {
+    let directives = std::env::var(LOG_VARIABLE).unwrap_or_else(|_| default.to_owned());
+    EnvFilter::try_new(&directives).map_err(|error| {
         CliError::usage(
             format!("{LOG_VARIABLE}={directives}: {error}"),
             "for example `info` or `info,quorate_raft=debug`",
         )
-    })?;
+    })
+}
+
+fn log_to_stderr(format: LogFormat) -> Result<(), CliError> {
     let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
+        .with_env_filter(log_filter(LOG_DEFAULT)?)
         .with_ansi(std::io::stderr().is_terminal())
         // Internal errors would be printed to standard error, which panics if the write fails.
         .log_internal_errors(false)
