@@ -78,6 +78,8 @@ struct State {
     link_latencies: BTreeMap<(NodeId, NodeId), Duration>,
     handlers: HashMap<NodeId, Weak<dyn PeerHandler>>,
     blocked: HashSet<(NodeId, NodeId)>,
+    /// Stopped nodes whose hosts refuse connections.
+    refusing: HashSet<NodeId>,
     /// Messages in flight. Each timer delivers the oldest, so order holds whichever timer fires.
     queues: HashMap<Lane, VecDeque<Sent>>,
     busy_until: HashMap<Lane, Instant>,
@@ -179,6 +181,7 @@ impl SimulatedNetwork {
     /// The transport of one node.
     pub fn link(&self, node: NodeId) -> Arc<Link> {
         self.start_recording(node);
+        self.state.lock().refusing.remove(&node);
         Arc::new(Link {
             node,
             network: self.clone(),
@@ -196,6 +199,20 @@ impl SimulatedNetwork {
         state
             .queues
             .retain(|(from, to, _), _| *from != node && *to != node);
+    }
+
+    /// Makes the host of a crashed node reset and refuse connections until the node starts again. Peers
+    /// that are not partitioned from it then get errors at once instead of timeouts.
+    pub fn refuse_connections(&self, node: NodeId) {
+        let mut state = self.state.lock();
+        state.refusing.insert(node);
+        let mut peers: Vec<NodeId> = state.handlers.keys().copied().collect();
+        peers.retain(|peer| state.is_refused(*peer, node));
+        drop(state);
+        peers.sort_unstable();
+        for peer in peers {
+            self.break_connections(peer, node);
+        }
     }
 
     /// Starts recording the messages that processes receive shortly after they start, for
@@ -484,6 +501,13 @@ impl SimulatedNetwork {
 }
 
 impl State {
+    /// Whether `from` learns that `to` refuses connections.
+    fn is_refused(&self, from: NodeId, to: NodeId) -> bool {
+        self.refusing.contains(&to)
+            && !self.blocked.contains(&(from, to))
+            && !self.blocked.contains(&(to, from))
+    }
+
     /// Counts a message of a lane, and returns whether it is the one to drop.
     fn should_drop(&mut self, lane: &Lane) -> bool {
         match self.losses.get_mut(lane) {
@@ -531,6 +555,9 @@ impl PeerTransport for Link {
         let from = self.node;
         if self.incarnation != self.network.crashes(from) {
             return Ok(());
+        }
+        if self.network.state.lock().is_refused(from, to) {
+            return Err(SendError::NotConnected);
         }
         let doubles = self.network.should_duplicate() && may_be_duplicated(&envelope);
         let again = doubles.then(|| envelope.clone());

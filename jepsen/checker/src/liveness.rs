@@ -136,8 +136,8 @@ impl ClusterState {
         targets.filter(|it| self.is_connected(node, **it)).count()
     }
 
-    /// The nodes that a path of at most [`HOPS_MAX`] two-way links connects to `node`.
-    fn routable(&self, node: usize) -> Vec<usize> {
+    /// The nodes that a path of at most four two-way links connects to `node`.
+    pub fn routable(&self, node: usize) -> Vec<usize> {
         (0..HOPS_MAX).fold(vec![node], |reached, _| {
             (0..self.nodes)
                 .filter(|next| self.connected(*next, &reached) > 0)

@@ -5,7 +5,6 @@ use std::time::Duration;
 use quorate_cluster::transport::FaultRates;
 use quorate_storage::disk::sim::{Fault as DiskFault, FaultError, Operation, SeededRng};
 
-use crate::node::node_id;
 use crate::plan::Family;
 use crate::world::{Links, SharedWorld};
 
@@ -399,7 +398,7 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
             interrupt_snapshot(&world, chunks, interruption, planned.duration).await;
         }
         Fault::ReplayAfterRestart(node) => {
-            world.network.replay_startup(node_id(at(node)));
+            world.redeliver_after_restart(at(node));
             world.kill(at(node));
             world.restart_after(at(node), planned.duration);
         }

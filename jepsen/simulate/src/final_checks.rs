@@ -18,8 +18,13 @@ pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The part of that time in which nodes must catch up. Later, background tasks would wake idle ranges.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 const RESTARTED_NODES: usize = 3;
-/// Long enough for ranges to become idle in about half of the restarts.
-const DOWNTIME_MAX_MS: u64 = 7_000;
+/// A restarted node of a healthy cluster must catch up within this time.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time from the last request until a node stops, and until it starts again. Each gets a random addition.
+/// Together they are about the time after which ranges quiesce.
+const IDLE_TIME: Duration = Duration::from_millis(1_800);
+const DOWNTIME: Duration = Duration::from_millis(1_300);
+const JITTER_MS: u64 = 500;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits for all of these conditions, and reports a violation for any that is not met in time.
@@ -63,7 +68,11 @@ pub(crate) async fn await_recovery(world: &SharedWorld) {
 pub(crate) async fn rolling_restart(world: &SharedWorld) -> Result<(), String> {
     let mut rng = SeededRng::new(world.plan.execution_seed ^ 0x4011);
     for at in 0..RESTARTED_NODES {
+        let mut jitter = || Duration::from_millis(rng.below(JITTER_MS));
+        wake_all_ranges(world).await;
+        tokio::time::sleep(IDLE_TIME + jitter()).await;
         world.kill(at);
+        let restart_at = Instant::now() + DOWNTIME + jitter();
         let read = Request::Get(get_request(
             DEFAULT_KEYSPACE,
             PROBE_KEY,
@@ -77,11 +86,27 @@ pub(crate) async fn rolling_restart(world: &SharedWorld) -> Result<(), String> {
             Instant::now() + RECOVERY_TIMEOUT,
         )
         .await?;
-        tokio::time::sleep(Duration::from_millis(rng.below(DOWNTIME_MAX_MS))).await;
+        tokio::time::sleep_until(restart_at).await;
         world.restart(at).await;
-        await_caught_up(world, Instant::now() + CATCH_UP_TIMEOUT).await?;
+        let caught_up = await_caught_up(world, Instant::now() + RESTART_TIMEOUT).await;
+        if caught_up.is_err() && world.check_changes_complete().is_err() {
+            // The cluster has begun to rebalance, and new replicas take longer.
+            await_caught_up(world, Instant::now() + CATCH_UP_TIMEOUT).await?;
+        } else {
+            caught_up?;
+        }
     }
     Ok(())
+}
+
+/// Has the same effect on every range as a linearizable read.
+async fn wake_all_ranges(world: &World) {
+    for (range, replicas) in world.ranges() {
+        if let Some(group) = replicas.iter().find_map(|at| world.group(*at, range)) {
+            // A range that is electing a leader is awake anyway.
+            let _ = group.read_barrier(Instant::now() + POLL_INTERVAL).await;
+        }
+    }
 }
 
 /// Every node must catch up even on ranges that get no request. Rolling restarts wait for that.

@@ -91,6 +91,10 @@ impl GroundTruth {
             }
             DeliveryEvent::Lost | DeliveryEvent::Sent => {}
             DeliveryEvent::Delivered | DeliveryEvent::Redelivered => {
+                // A replayed heartbeat makes a failed node look alive. Bad links count as a fault anyway.
+                if event == DeliveryEvent::Redelivered && !self.has_bad_links {
+                    self.changed_at = self.changed_at.max(Instant::now());
+                }
                 if is_copy {
                     // Only a duplicate was lost.
                     self.nodes[from].lost_copies.retain(|it| it.call != call);

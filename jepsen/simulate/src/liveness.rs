@@ -19,8 +19,9 @@ use crate::world::{DEFAULT_KEYSPACE, World};
 /// Time without changes that the cluster gets for failure detection and elections.
 const GRACE_PERIOD: Duration = Duration::from_secs(4);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Attempts that a required request gets while messages are lost or delayed, or under backpressure.
-const DEGRADED_ATTEMPTS: usize = 6;
+/// Attempts that a required request gets while messages are lost or delayed, or under backpressure. At 5 %
+/// loss, about half of the requests that cross four relays fail.
+const DEGRADED_ATTEMPTS: usize = 20;
 /// A longer delay exceeds the election timeout, so it is removed before the check.
 const DELAY_MAX: Duration = Duration::from_millis(100);
 
@@ -287,6 +288,9 @@ impl World {
             (Ok(_), false) => return Err(format!("served {subject}, which is impossible")),
             (Ok(_), true) | (Err(_), false) => {}
         }
+        if self.has_unreported_stall(node) {
+            return Ok(());
+        }
         // A stalled disk shows only once it is written to, so the later prediction may be the right one.
         let is_wrong = |it: &v1::LevelOutlook| it.servable != must_serve && !is_degraded;
         match predicted
@@ -308,6 +312,15 @@ impl World {
         stalled
             .filter_map(|at| self.process(at))
             .any(|it| !it.raft.is_disk_slow(it.raft.node_id()))
+    }
+
+    /// Whether a stalled disk is one link beyond the longest route from `node`, whose `explain` then counts it.
+    fn has_unreported_stall(&self, node: usize) -> bool {
+        let state = self.cluster_state();
+        let routable = state.routable(node);
+        let is_adjacent = |at: usize| routable.iter().any(|it| state.is_connected(*it, at));
+        let mut stalled = state.stalled.iter();
+        stalled.any(|at| !routable.contains(at) && is_adjacent(*at))
     }
 
     /// What `explain` reports for a probe, if it has a row for that level.

@@ -217,7 +217,8 @@ impl Plan {
         let pause_ms: u64 = one_of(&mut rng, &[20, 60, 150, 400]);
         let pause_max = Duration::from_millis(pause_ms.max(PAUSE_PER_CLIENT_MS * clients as u64));
         let workloads = if options.workloads.is_empty() {
-            workloads(seed)
+            // A workload without a client proves nothing.
+            workloads(seed).into_iter().take(clients).collect()
         } else {
             options.workloads.clone()
         };
@@ -364,6 +365,8 @@ fn with_features(seed: u64, family: Family, settings: Settings) -> Settings {
         stays_busy: rng.percent(30),
         restarts_nodes: rng.percent(15) && family == Family::All,
         interrupts_idle_cluster: rng.percent(25) && family == Family::All,
+        refuses_connections: rng.percent(70) && family != Family::Calm,
+        redelivers_after_restart: rng.percent(30) && family == Family::All,
         ..settings
     }
 }
@@ -377,7 +380,7 @@ fn flush_interval(seed: u64) -> Duration {
 /// Chooses, with a separate RNG, the number of ranges that transactions span.
 fn ranges(seed: u64) -> u64 {
     let mut rng = SeededRng::new(seed ^ 0x7a45);
-    one_of(&mut rng, &[1, 3, 8])
+    one_of(&mut rng, &[1, 1, 3, 3, 8])
 }
 
 /// Plans replica moves and drains with a separate RNG, numbered from `first`.

@@ -52,6 +52,10 @@ pub struct Settings {
     pub restarts_nodes: bool,
     /// Whether a fault interrupts an operation after the cluster has recovered and become idle.
     pub interrupts_idle_cluster: bool,
+    /// Whether the host of a killed process refuses connections. Otherwise it is silent, as behind a firewall.
+    pub refuses_connections: bool,
+    /// Whether every new process receives duplicates of its predecessor's messages.
+    pub redelivers_after_restart: bool,
 }
 
 /// A named numeric accessor for one field of [`Settings`].
@@ -215,6 +219,20 @@ pub const SETTINGS: &[Setting] = &[
         get: |settings| u64::from(settings.interrupts_idle_cluster),
         set: |settings, value| settings.interrupts_idle_cluster = value == 1,
     },
+    Setting {
+        name: "refused-connections",
+        bounds: (0, 1),
+        simplest: 0,
+        get: |settings| u64::from(settings.refuses_connections),
+        set: |settings, value| settings.refuses_connections = value == 1,
+    },
+    Setting {
+        name: "redelivery",
+        bounds: (0, 1),
+        simplest: 0,
+        get: |settings| u64::from(settings.redelivers_after_restart),
+        set: |settings, value| settings.redelivers_after_restart = value == 1,
+    },
 ];
 
 impl Setting {
@@ -300,6 +318,8 @@ impl Settings {
             stays_busy: false,
             restarts_nodes: false,
             interrupts_idle_cluster: false,
+            refuses_connections: false,
+            redelivers_after_restart: false,
         }
     }
 }

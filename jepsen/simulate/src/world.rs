@@ -27,7 +27,7 @@ use quorate_types::{NodeId, RangeId, chain};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::faults::{Fault, Part, permanent_fault};
+use crate::faults::{Fault, Part, ScheduledFault, permanent_fault};
 use crate::ground_truth::GroundTruth;
 use crate::node::{EPOCH, NodeSettings, Process, node_id, node_index};
 use crate::plan::Plan;
@@ -46,6 +46,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const REAP_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay before restarting a node that stopped because of its disk.
 const RESTART_DELAY: Duration = Duration::from_millis(300);
+/// Messages are redelivered to the next process only within this time. A new process assumes that its first
+/// heartbeats are no older, and would otherwise conclude that its clock is wrong.
+const MESSAGE_AGE_MAX: Duration = Duration::from_secs(10);
 /// Length of the log's tail that bit flips never touch.
 const LOG_END_BYTES: u64 = 4_096;
 
@@ -58,6 +61,10 @@ struct Member {
     process: Option<Process>,
     alive_signal: Option<watch::Sender<()>>,
     incarnation: u64,
+    /// When the latest incarnation began to start.
+    started_at: Instant,
+    /// The next incarnation receives duplicates of that one's messages.
+    redelivers: bool,
     /// The incarnation that is currently starting, if any.
     starting: Option<u64>,
     /// The node's disk was corrupted. The node need not restart, but must not return wrong data.
@@ -134,6 +141,8 @@ impl World {
                 process: None,
                 alive_signal: None,
                 incarnation: 0,
+                started_at: Instant::now(),
+                redelivers: false,
                 starting: None,
                 corrupt: false,
             })
@@ -163,11 +172,8 @@ impl World {
                 _ => {}
             }
         });
-        if plan
-            .faults
-            .iter()
-            .any(|planned| matches!(planned.fault, Fault::ReplayAfterRestart(_)))
-        {
+        let replays = |it: &ScheduledFault| matches!(it.fault, Fault::ReplayAfterRestart(_));
+        if plan.settings.redelivers_after_restart || plan.faults.iter().any(replays) {
             network.record_startups();
         }
         let world = Arc::new(World {
@@ -431,6 +437,14 @@ impl World {
     /// Kills a node's process. Its writes survive, synced or not.
     pub(crate) fn kill(&self, at: usize) {
         self.stop_node(at, SimDisk::process_kill);
+        if self.plan.settings.refuses_connections {
+            self.network.refuse_connections(node_id(at));
+        }
+    }
+
+    /// Makes a node's next process receive duplicates of the messages of its current one.
+    pub(crate) fn redeliver_after_restart(&self, at: usize) {
+        self.members[at].lock().redelivers = true;
     }
 
     /// Cuts a node's power: unsynced writes are lost, torn or reordered.
@@ -510,6 +524,12 @@ impl World {
             if runs || finished || waits || member.disk.is_powered_off() {
                 return;
             }
+            let age = std::mem::replace(&mut member.started_at, Instant::now()).elapsed();
+            let redelivers = self.plan.settings.redelivers_after_restart || member.redelivers;
+            if redelivers && age < MESSAGE_AGE_MAX && !self.healed.load(Ordering::Relaxed) {
+                self.network.replay_startup(node_id(at));
+            }
+            member.redelivers = false;
             member.incarnation += 1;
             member.starting = Some(member.incarnation);
             member.incarnation

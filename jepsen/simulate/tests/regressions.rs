@@ -61,3 +61,59 @@ fn put_applied_before_a_split_is_not_reported_as_failed() {
     };
     run_with(2_003, &options);
 }
+
+/// A replica that was still being filled measured another replica of a cache, and then did not check again
+/// until its own data changed (`gateway/src/background/eviction.rs`).
+#[test]
+fn cache_shrinks_while_its_first_replica_is_being_filled() {
+    let settings = [
+        "ranges=1",
+        "pause-millis=150",
+        "value-bytes=100",
+        "refused-connections=0",
+        "redelivery=0",
+    ];
+    let parse = |text| Setting::parse(text).unwrap_or_else(|problem| panic!("{problem}"));
+    let options = Options {
+        clients: Some(4),
+        execution_seed: Some(1),
+        settings: settings.map(parse).into(),
+        ..Options::default()
+    };
+    run_with(1_983, &options);
+}
+
+/// A range moved away from a node and back. The node's eventual store still had its clock, but its new Raft
+/// replica had no values yet, so a repair deleted a committed value (`gateway/src/eventual/raft_adapter.rs`).
+#[test]
+fn range_that_returns_to_a_node_keeps_its_values() {
+    run_seed(400_185);
+}
+
+/// A node learned of a split while it was starting, after it had deleted leftover replicas. It then failed to
+/// open a successor next to its parent (`raft/src/node/reconcile.rs`).
+#[test]
+fn node_starts_although_the_catalog_changes_meanwhile() {
+    run_seed(400_399);
+}
+
+/// A deposed leader's ReadIndex round waited for its timeout, and later reads waited for that round
+/// (`raft/src/group/read_index.rs`).
+#[test]
+fn read_round_ends_when_its_leader_is_deposed() {
+    run_seed(400_449);
+}
+
+/// A write went to a neighbour with a stalled disk and full memory, although a relay led to a healthy replica
+/// (`gateway/src/routing/coordinator_choice.rs`).
+#[test]
+fn write_prefers_a_relayed_replica_to_a_stalled_one() {
+    run_seed(500_106);
+}
+
+/// An initial replica restarted while it was leaving, and no longer counted as filled. With another replica
+/// down, its replacement could not be filled (`gateway/src/eventual/raft_adapter.rs`).
+#[test]
+fn leaving_replica_stays_filled_after_a_restart() {
+    run_seed(400_462);
+}
