@@ -466,8 +466,8 @@ async fn explain_reports_a_hub_whose_log_is_too_old_for_it_to_be_elected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_past_delay_of_a_disconnected_peer_does_not_slow_an_election() {
-    let (world, [leader, hub, spoke, delayed, _]) = start_five(43).await;
+async fn the_past_delay_of_a_disconnected_peer_does_not_stretch_leases() {
+    let (world, [leader, hub, spoke, other_spoke, delayed]) = start_five(43).await;
     let set_delay = |delay| {
         for node in 0..5 {
             world.network.set_link_latency(id(node), id(delayed), delay);
@@ -476,9 +476,12 @@ async fn the_past_delay_of_a_disconnected_peer_does_not_slow_an_election() {
     set_delay(Duration::from_millis(1_500));
     sleep(3 * RECOVERY).await;
     world.put(leader, "five", KEY, "value").await;
-    connect_only(&world, hub, &[leader, spoke]);
+    // The hub can be elected only if its log is complete.
+    sleep(RECOVERY / 4).await;
+    connect_only(&world, hub, &[spoke, other_spoke]);
     set_delay(Duration::ZERO);
-    sleep(RECOVERY).await;
+    // Vote requests still wait up to two of the old round trips. A stretched lease would last 11 s.
+    sleep(2 * RECOVERY).await;
     assert!(serves(&world, "five", &[hub]).await);
 }
 
