@@ -100,14 +100,19 @@ fn inconsistent_indexes_are_detected() {
 #[ignore = "slow"]
 fn default_seeds_detect_bugs_of_release_2() {
     for (seed, bug) in [
-        (72, Bug::DelayAsClockOffset),
-        (100, Bug::LeaseDespiteWrongClock),
-        (28, Bug::CounterExpiresInParts),
-        (92, Bug::DefaultTtlForLeasedKeys),
-        (19, Bug::DeleteAlwaysCounts),
+        (174, Bug::TokenInAnyRange),
+        (97, Bug::UnverifiedSnapshot),
+        (152, Bug::TransferWithoutTimeout),
+        (10, Bug::AbsorbWholeKeys),
+        (16, Bug::DelayAsClockOffset),
+        (41, Bug::LeaseDespiteWrongClock),
+        (26, Bug::CounterExpiresInParts),
+        (22, Bug::DefaultTtlForLeasedKeys),
+        (3, Bug::DeleteAlwaysCounts),
         (37, Bug::EstimateIgnoresLosses),
-        (104, Bug::NoCheckQuorum),
-        (86, Bug::IgnoreStalledDisk),
+        (1, Bug::NoCheckQuorum),
+        (0, Bug::IgnoreStalledDisk),
+        (8, Bug::ForwardToAnyProcess),
     ] {
         let options = Options {
             planted: bug.into(),
