@@ -3,7 +3,8 @@
 //! across continents.
 //!
 //! The heartbeat interval is stretched to at least the RTT to the nearest majority. Leases, election timeouts
-//! and sleeps grow by the same factor. RPC timeouts additionally allow for the RTT to the farthest voter.
+//! and sleeps grow by the same factor. RPC timeouts additionally allow for the RTT to the farthest reachable
+//! voter.
 //!
 //! Safety does not depend on this, and replicas may use different factors: a read is confirmed by a majority
 //! that responds after the read arrived, and votes are counted by term, not by time.

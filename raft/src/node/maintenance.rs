@@ -163,15 +163,14 @@ impl Inner {
                 continue;
             }
             let measured = |id: &NodeId| self.inbound.round_trip(*id).unwrap_or_default();
-            let farthest = others.iter().map(measured).max().unwrap_or_default();
             // An unreachable voter counts as the farthest reachable one. Its own round-trip time is no longer
-            // measured, so a past delay would stretch election timeouts for as long as the partition lasts.
+            // measured, so a past delay would stretch timeouts for as long as the partition lasts.
             let alive = others.iter().filter(|id| self.inbound.is_alive(**id));
             let mut awaited: Vec<Duration> = alive.map(measured).collect();
             let farthest_alive = awaited.iter().copied().max().unwrap_or_default();
             awaited.resize(others.len(), farthest_alive);
             let majority = pace::nearest_majority(awaited);
-            group.pace.update(majority, farthest, heartbeat);
+            group.pace.update(majority, farthest_alive, heartbeat);
         }
     }
 

@@ -466,7 +466,7 @@ async fn explain_reports_a_hub_whose_log_is_too_old_for_it_to_be_elected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_past_delay_of_a_disconnected_peer_does_not_stretch_leases() {
+async fn the_past_delay_of_a_disconnected_peer_does_not_stretch_timeouts() {
     let (world, [leader, hub, spoke, other_spoke, delayed]) = start_five(43).await;
     let set_delay = |delay| {
         for node in 0..5 {
@@ -480,8 +480,7 @@ async fn the_past_delay_of_a_disconnected_peer_does_not_stretch_leases() {
     sleep(RECOVERY / 4).await;
     connect_only(&world, hub, &[spoke, other_spoke]);
     set_delay(Duration::ZERO);
-    // Vote requests still wait up to two of the old round trips. A stretched lease would last 11 s.
-    sleep(2 * RECOVERY).await;
+    sleep(RECOVERY).await;
     assert!(serves(&world, "five", &[hub]).await);
 }
 
