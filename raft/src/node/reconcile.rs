@@ -396,7 +396,16 @@ impl Inner {
             }
             Ok(())
         };
-        let written = run_in_background(&*self.env.disk, "catalog-copy", write).await?;
+        self.write_in_background("catalog-copy", write).await
+    }
+
+    /// Runs a blocking `write` on a thread named `name`, and returns its result.
+    pub(crate) async fn write_in_background(
+        &self,
+        name: &str,
+        write: impl FnOnce() -> io::Result<()> + Send + 'static,
+    ) -> io::Result<()> {
+        let written = run_in_background(&*self.env.disk, name, write).await?;
         written.unwrap_or_else(|| Err(io::Error::other("the writer thread panicked")))
     }
 
@@ -513,13 +522,18 @@ impl Inner {
         gone.retain(|group| !is_wanted(group));
         for group in gone {
             self.await_successors_created(&group, wanted).await;
-            if let Err(error) = group.raft.shutdown().await {
-                tracing::warn!(range = %group.range, %error, "failed to shut down closed replica");
-            }
-            // Unlist the group only now: a concurrent node shutdown stops all listed groups.
-            self.groups.write().remove(&group.range);
+            self.close_replica(&group).await;
             self.drop_data(group.range).await;
         }
+    }
+
+    /// Stops a replica and unlists it. Its data stays on disk.
+    pub(crate) async fn close_replica(&self, group: &Group) {
+        if let Err(error) = group.raft.shutdown().await {
+            tracing::warn!(range = %group.range, %error, "failed to shut down closed replica");
+        }
+        // Unlist the group only now: a concurrent node shutdown stops all listed groups.
+        self.groups.write().remove(&group.range);
     }
 
     /// Deletes a range's data. The log goes first, so that a restart finds either the engine's complete,

@@ -18,7 +18,6 @@ use openraft::EntryPayload;
 use parking_lot::Mutex;
 use quorate_cluster::version::SKIPPED_SPLITS_VERSION;
 use quorate_proto::internal::command::Operation;
-use quorate_storage::disk::run_in_background;
 use quorate_types::{RangeId, boxed_future, chain};
 use tokio::time::Instant;
 
@@ -125,10 +124,7 @@ impl Inner {
             return Ok(());
         }
         // A running replica could still acknowledge the entry.
-        if let Err(error) = group.raft.shutdown().await {
-            tracing::warn!(range = %parent, %error, "failed to shut down closed replica");
-        }
-        self.groups.write().remove(&parent);
+        self.close_replica(&group).await;
         if !self.has_end_entry(&group)? {
             tracing::info!(range = %parent, "missed a split; catching up from the successor ranges");
             let saved = self.save_skipped(parent).await;
@@ -177,7 +173,6 @@ impl Inner {
         };
         let (disk, path) = (self.env.disk.clone(), self.options.dir.join(FILE));
         let write = move || checksummed_file::write(&*disk, &path, &file);
-        let written = run_in_background(&*self.env.disk, "skipped-splits", write).await?;
-        written.unwrap_or_else(|| Err(io::Error::other("the writer thread panicked")))
+        self.write_in_background("skipped-splits", write).await
     }
 }
