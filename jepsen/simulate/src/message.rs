@@ -22,6 +22,8 @@ const PAYLOAD_COMMAND: u8 = 1;
 const KEYSPACE_BYTES: usize = 4;
 /// Maximum number of keys listed for a message with many keys.
 const KEYS_LISTED_MAX: usize = 3;
+/// Longer keys and values are truncated.
+const TEXT_MAX_BYTES: usize = 120;
 
 /// Readable names for the numeric IDs in messages.
 #[derive(Clone, Debug, Default)]
@@ -61,20 +63,27 @@ fn user_key(key: &str) -> &str {
     key.split_once('/').map_or(key, |(_, key)| key)
 }
 
-pub(crate) fn lossy_text(value: &[u8]) -> String {
-    String::from_utf8_lossy(value).into_owned()
+/// A key or value as one short line: without padding, and with `?` for control characters.
+fn short_text(value: &[u8]) -> String {
+    let shown = &value[..value.len().min(TEXT_MAX_BYTES)];
+    let text = String::from_utf8_lossy(shown.trim_ascii_end()).replace(char::is_control, "?");
+    if value.len() > TEXT_MAX_BYTES {
+        format!("{text} ({} bytes)", value.len())
+    } else {
+        text
+    }
 }
 
 impl Names {
     /// Formats an encoded key as `keyspace/key`.
     pub(crate) fn key(&self, encoded: &[u8]) -> String {
         let Some((keyspace, key)) = encoded.split_first_chunk::<KEYSPACE_BYTES>() else {
-            return lossy_text(encoded);
+            return short_text(encoded);
         };
         let keyspace = u32::from_be_bytes(*keyspace);
         let name = self.keyspaces.get(&keyspace);
         let name = name.cloned().unwrap_or_else(|| keyspace.to_string());
-        format!("{name}/{}", lossy_text(key))
+        format!("{name}/{}", short_text(key))
     }
 
     /// Formats a dot as its node, incarnation and counter.
@@ -107,7 +116,7 @@ impl Names {
             return "(undecodable)".to_owned();
         };
         let action = match &delta.value {
-            Some(value) => format!("= {}", lossy_text(value)),
+            Some(value) => format!("= {}", short_text(value)),
             None => "deleted".to_owned(),
         };
         let replaced = if delta.context.is_empty() {
@@ -134,7 +143,7 @@ impl Names {
         };
         let live = state.live();
         let live: Vec<String> = live
-            .map(|(dot, value)| format!("{} as {}", lossy_text(&value.payload), self.dot(*dot)))
+            .map(|(dot, value)| format!("{} as {}", short_text(&value.payload), self.dot(*dot)))
             .collect();
         if live.is_empty() {
             "nothing".to_owned()
@@ -170,7 +179,7 @@ impl Names {
     fn write(&self, action: &str, write: &wire::Write, value: bool) -> Description {
         let key = self.key(&write.key);
         let value = if value {
-            format!(" = {}", lossy_text(&write.value))
+            format!(" = {}", short_text(&write.value))
         } else {
             String::new()
         };
@@ -328,11 +337,11 @@ impl Names {
             }
         };
         let value = match request {
-            Request::Put(put) => format!(" = {}", lossy_text(&put.value)),
-            Request::CompareAndSet(set) => format!(" = {}", lossy_text(&set.value)),
+            Request::Put(put) => format!(" = {}", short_text(&put.value)),
+            Request::CompareAndSet(set) => format!(" = {}", short_text(&set.value)),
             _ => String::new(),
         };
-        let key = lossy_text(key);
+        let key = short_text(key);
         Description {
             text: format!("serve {action} {key}{value}"),
             keys: vec![format!("{keyspace}/{key}")],
@@ -346,7 +355,7 @@ impl Names {
         match response {
             Some(Response::Error(error)) => Description::new(format!("refused: {}", error.message)),
             Some(Response::Get(get)) => match &get.entry {
-                Some(entry) => Description::new(format!("value {}", lossy_text(&entry.value))),
+                Some(entry) => Description::new(format!("value {}", short_text(&entry.value))),
                 None => Description::new("not found"),
             },
             Some(Response::CompareAndSet(set)) if !set.succeeded => {
@@ -522,6 +531,13 @@ mod tests {
         let mut payload = vec![PAYLOAD_COMMAND];
         payload.extend(command.encode_to_vec());
         payload.into()
+    }
+
+    #[test]
+    fn large_and_binary_values_take_one_short_line() {
+        let padded = format!("41{}", " ".repeat(1 << 20));
+        assert_eq!(short_text(padded.as_bytes()), "41 (1048578 bytes)");
+        assert_eq!(short_text(b"a\n\x1b[2Jb"), "a??[2Jb");
     }
 
     #[test]

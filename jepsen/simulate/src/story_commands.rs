@@ -13,7 +13,6 @@ use quorate_types::causal::Dots;
 use quorate_types::{Copies, Effect, Ladder, Level, NodeId, RangeId, chain, parse_duration};
 use tokio::time::Instant;
 
-use crate::message::lossy_text;
 use crate::node::{Process, node_id};
 use crate::plan::{Family, Options, Plan};
 use crate::request::format_level;
@@ -289,7 +288,9 @@ impl StoryCluster {
         let line = match process.gateway.boxed().serve(request, context).await {
             Ok(Response::Get(got)) => {
                 let entries = got.entry.into_iter().chain(got.siblings);
-                let values: Vec<String> = entries.map(|entry| lossy_text(&entry.value)).collect();
+                let values: Vec<String> = entries
+                    .map(|entry| String::from_utf8_lossy(&entry.value).into_owned())
+                    .collect();
                 let values = if values.is_empty() {
                     "nothing".to_owned()
                 } else {
@@ -520,7 +521,7 @@ impl StoryCluster {
                 let live = live.map_err(|error| chain(&error))?;
                 let live: Vec<String> = live
                     .iter()
-                    .map(|(_, one)| lossy_text(&one.payload))
+                    .map(|(_, one)| String::from_utf8_lossy(&one.payload).into_owned())
                     .collect();
                 let live = if live.is_empty() {
                     "nothing".to_owned()
