@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use futures::future::join_all;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_types::Reason;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 
 use super::ledger::RecordedWrite;
@@ -97,15 +98,17 @@ impl World {
             consistency: workload.strongest_level().for_reads().to_proto(),
             at_revision: 0,
         });
-        let Ok(Response::Get(got)) = self
-            .serve(self.healthy_node(), FINAL_READ_TIMEOUT, request)
-            .await
-        else {
-            self.report_inconclusive(format!(
-                "{}: the final read of {key:?} failed",
-                workload.name()
-            ));
-            return Ok(());
+        let response = self.serve(self.healthy_node(), FINAL_READ_TIMEOUT, request);
+        let got = match response.await {
+            Ok(Response::Get(got)) => got,
+            // Concurrent writes may grow a key beyond the size of a response.
+            Err(failure)
+                if workload == Workload::LargeValues
+                    && failure.reason == Some(Reason::TooManySiblings) =>
+            {
+                return Ok(());
+            }
+            other => return Err(format!("unreadable {key:?} after recovery: {other:?}")),
         };
         let found: Vec<Bytes> = got
             .entry
