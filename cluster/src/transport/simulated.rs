@@ -16,6 +16,9 @@ use super::{Class, PeerHandler, PeerTransport, SendError};
 /// One direction of a connection: sender, receiver and class.
 type Lane = (NodeId, NodeId, Class);
 
+/// Selects messages by their content.
+type MessageFilter = fn(&Body) -> bool;
+
 /// Bounds of the delay of one message.
 const DELAY_MIN_MICROSECONDS: u64 = 50;
 const DELAY_MAX_MICROSECONDS: u64 = 2_000;
@@ -87,6 +90,8 @@ struct State {
     crashes: HashMap<NodeId, u64>,
     /// How many more messages of a lane get through until one is lost.
     losses: HashMap<Lane, u64>,
+    /// The messages that are lost on their way to each node, and until when.
+    selective_losses: BTreeMap<NodeId, (MessageFilter, Instant)>,
     /// Nodes that neither send nor receive until the given time.
     paused_until: HashMap<NodeId, Instant>,
     /// Slow nodes, with the maximum extra delay in microseconds of each message that they send or
@@ -349,6 +354,12 @@ impl SimulatedNetwork {
         state.losses.insert((from, to, class), passing);
     }
 
+    /// For `duration`, loses the messages to a node for which `is_lost` returns true.
+    pub fn lose_matching(&self, to: NodeId, is_lost: fn(&Body) -> bool, duration: Duration) {
+        let loss = (is_lost, Instant::now() + duration);
+        self.state.lock().selective_losses.insert(to, loss);
+    }
+
     /// Whether a loss scheduled by [`SimulatedNetwork::lose_after`] is still pending.
     pub fn has_pending_loss(&self) -> bool {
         !self.state.lock().losses.is_empty()
@@ -399,6 +410,12 @@ impl SimulatedNetwork {
     ) -> Option<(Instant, u64)> {
         let mut state = self.state.lock();
         if state.blocked.contains(&(from, to)) || state.should_drop(&(from, to, class)) {
+            return None;
+        }
+        if let Some((is_lost, until)) = state.selective_losses.get(&to)
+            && Instant::now() < *until
+            && envelope.body.as_ref().is_some_and(is_lost)
+        {
             return None;
         }
         let fault_rates = state.fault_rates;

@@ -3,12 +3,14 @@
 
 use std::time::Duration;
 
+use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1::pipeline_request::Request;
 use quorate_storage::disk::sim::SeededRng;
 use quorate_types::RangeId;
 use tokio::time::Instant;
 
 use crate::node::node_id;
+use crate::plan::one_of;
 use crate::request::{Level, PROBE_KEY, get_request, put_request};
 use crate::workload::Workload;
 use crate::world::{DEFAULT_KEYSPACE, SharedWorld, World};
@@ -25,6 +27,15 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(4);
 const IDLE_TIME: Duration = Duration::from_millis(1_800);
 const DOWNTIME: Duration = Duration::from_millis(1_300);
 const JITTER_MS: u64 = 500;
+/// A restarted node misses one of these kinds of messages at first. That reorders the steps of its recovery,
+/// which otherwise follow each other within milliseconds.
+const LOST_AFTER_RESTART: [fn(&Body) -> bool; 4] = [
+    |_| false,
+    |body| matches!(body, Body::Beat(_)),
+    |body| matches!(body, Body::Append(_)),
+    |body| matches!(body, Body::VoteResponse(_) | Body::ReadIndexResponse(_)),
+];
+const LOSS_TIME: Duration = Duration::from_millis(400);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits for all of these conditions, and reports a violation for any that is not met in time.
@@ -87,6 +98,9 @@ pub(crate) async fn rolling_restart(world: &SharedWorld) -> Result<(), String> {
         )
         .await?;
         tokio::time::sleep_until(restart_at).await;
+        let loss_time = LOSS_TIME + jitter();
+        let is_lost = one_of(&mut rng, &LOST_AFTER_RESTART);
+        world.network.lose_matching(node_id(at), is_lost, loss_time);
         world.restart(at).await;
         let caught_up = await_caught_up(world, Instant::now() + RESTART_TIMEOUT).await;
         if caught_up.is_err() && world.check_changes_complete().is_err() {

@@ -113,6 +113,7 @@ fn default_seeds_detect_bugs_of_release_2() {
         (1, Bug::NoCheckQuorum),
         (0, Bug::IgnoreStalledDisk),
         (8, Bug::ForwardToAnyProcess),
+        (27, Bug::QuiescedAfterRestart),
     ] {
         let options = Options {
             planted: bug.into(),
