@@ -117,3 +117,10 @@ fn write_prefers_a_relayed_replica_to_a_stalled_one() {
 fn leaving_replica_stays_filled_after_a_restart() {
     run_seed(400_462);
 }
+
+/// A paused node received the end of a range together with a catalog in which both successors had split
+/// again. It created their tables, which then blocked the current ranges (`raft/src/node/reconcile.rs`).
+#[test]
+fn node_that_reaches_a_split_late_opens_the_current_ranges() {
+    run_seed(810_082);
+}

@@ -397,7 +397,7 @@ impl RaftNode {
         let known = raft_node.inner.register_peers();
         if raft_node.inner.is_member() {
             raft_node.inner.open_meta_if_member().await?;
-            raft_node.inner.reconcile_at_startup().await?;
+            raft_node.inner.reconcile().await?;
         } else if raft_node.inner.bootstraps_alone() {
             raft_node.inner.bootstrap_with_peers().await?;
         }

@@ -450,15 +450,6 @@ impl Inner {
         self.match_groups_to(view).await
     }
 
-    /// Like `reconcile`, but first deletes leftover data. Both steps must use the same catalog, although a
-    /// newer one may arrive while they wait for the disk.
-    pub(crate) async fn reconcile_at_startup(self: &Arc<Self>) -> Result<(), StartError> {
-        let _opening = self.opening.lock().await;
-        let view = self.saved_catalog().await?;
-        self.drop_leftovers(&view).await?;
-        self.match_groups_to(view).await
-    }
-
     /// Persists and returns the current catalog. After a crash, a node must not act on an older catalog than
     /// it did before.
     async fn saved_catalog(self: &Arc<Self>) -> Result<Arc<CatalogView>, StartError> {
@@ -477,6 +468,7 @@ impl Inner {
             let indexes = view.indexes().map(|(_, index)| index.engine_index.clone());
             self.engine.set_indexes(indexes.collect());
             self.close_unassigned(&view, &assigned).await;
+            self.drop_leftovers(&view, &assigned).await?;
         }
         if view.replica_role(RangeId::META, self.node).is_some()
             && assigned.contains(&RangeId::META)
@@ -554,19 +546,21 @@ impl Inner {
         }
     }
 
-    /// Deletes data that a crash left behind for replicas no longer assigned to this node. This must run
-    /// before other replicas open, since they may cover the same keys.
-    async fn drop_leftovers(&self, view: &CatalogView) -> Result<(), StartError> {
+    /// Deletes the data of ranges that are neither open nor assigned to this node. A crash leaves such data
+    /// behind, and so does a lagging replica that creates successors which the catalog has already dropped.
+    /// This must run before other replicas open, since they may cover the same keys.
+    async fn drop_leftovers(
+        &self,
+        view: &CatalogView,
+        assigned: &BTreeSet<RangeId>,
+    ) -> Result<(), StartError> {
         if view.cluster_version() < MOVES_VERSION {
             return Ok(());
         }
         let is_range = |range: &RangeId| range.0 > 0 && range.0 < view.wire().next_range;
         let logs = self.log.groups().into_iter().map(RangeId);
         let stored: BTreeSet<RangeId> = logs.chain(self.stored_ranges()?).collect();
-        let assigned = self.assigned_ranges(view);
-        let leftovers = stored.difference(&assigned).filter(|range| is_range(range));
-        // Skip the meta range, which is already open and will be closed normally.
-        for range in leftovers.filter(|range| self.group(**range).is_none()) {
+        for range in stored.difference(assigned).filter(|range| is_range(range)) {
             tracing::info!(%range, "deleting leftover replica data");
             self.drop_data(*range).await;
         }

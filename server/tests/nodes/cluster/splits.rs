@@ -535,6 +535,27 @@ fn check_batches(seed: u64) {
 }
 
 #[test]
+fn a_running_node_deletes_the_table_of_a_dropped_range() {
+    with_cluster(54, |world| async move {
+        world.create(KEYSPACE, strong("ordered")).await;
+        world.put(0, KEYSPACE, "a", "v").await;
+        let parent = ranges(&world, 0)[0];
+        split(&world, KEYSPACE, "m").await;
+        await_settled(&world).await;
+        // A replica that applies a split late creates tables for ranges that no longer exist.
+        let engine = world.nodes[world.replicas(KEYSPACE, "a").0[0]].engine();
+        let is_stored = || engine.has_range(parent.0).unwrap();
+        eventually("the parent is deleted", || !is_stored()).await;
+        let unused_keys = ("\x7f".into(), "\x7f\x7f".into());
+        let table = engine.open_range(parent.0, unused_keys).unwrap();
+        table.freeze(Vec::new());
+        eventually("the table is on disk", is_stored).await;
+        split(&world, KEYSPACE, "f").await;
+        eventually("the table is deleted", || !is_stored()).await;
+    });
+}
+
+#[test]
 fn a_node_that_missed_a_split_catches_up() {
     with_cluster(53, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
