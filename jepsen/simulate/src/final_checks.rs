@@ -40,6 +40,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits for all of these conditions, and reports a violation for any that is not met in time.
 pub(crate) async fn await_recovery(world: &SharedWorld) {
+    await_replacements_filled(world).await;
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     // Requests would wake idle ranges, so this comes first.
     if let Err(problem) = await_caught_up(world, Instant::now() + CATCH_UP_TIMEOUT).await {
@@ -72,6 +73,25 @@ pub(crate) async fn await_recovery(world: &SharedWorld) {
     world.report_violation(format!(
         "not recovered {RECOVERY_TIMEOUT:?} after healing: {problem}"
     ));
+}
+
+/// A move cannot finish while a corrupt node stays down, so the later checks do not wait for it. The former
+/// replica may have the last copy of a write, though, until its replacement is filled.
+async fn await_replacements_filled(world: &World) {
+    let is_filled = |(range, primaries): (RangeId, Vec<usize>)| {
+        let mut processes = primaries.into_iter().filter_map(|at| world.process(at));
+        processes.all(|process| {
+            process.raft.catalog().moves(range).leaving.is_empty()
+                || process.eventual.is_filled(range)
+        })
+    };
+    if world.has_corrupt_node() {
+        let are_filled = || world.ranges().into_iter().all(is_filled);
+        // A replacement that needs the corrupt node is never filled.
+        let _ = world
+            .eventually("replicas are filled", CATCH_UP_TIMEOUT, are_filled)
+            .await;
+    }
 }
 
 /// Restarts some nodes of a recovered cluster in turn. The others must serve reads meanwhile, and each node
