@@ -29,13 +29,17 @@ const DOWNTIME: Duration = Duration::from_millis(1_300);
 const JITTER_MS: u64 = 500;
 /// A restarted node misses one of these kinds of messages at first. That reorders the steps of its recovery,
 /// which otherwise follow each other within milliseconds.
-const LOST_AFTER_RESTART: [fn(&Body) -> bool; 4] = [
-    |_| false,
-    |body| matches!(body, Body::Beat(_)),
-    |body| matches!(body, Body::Append(_)),
-    |body| matches!(body, Body::VoteResponse(_) | Body::ReadIndexResponse(_)),
+const LOST_AFTER_RESTART: [Option<MessageFilter>; 4] = [
+    None,
+    Some(|body| matches!(body, Body::Beat(_))),
+    Some(|body| matches!(body, Body::Append(_))),
+    Some(|body| matches!(body, Body::VoteResponse(_) | Body::ReadIndexResponse(_))),
 ];
 const LOSS_TIME: Duration = Duration::from_millis(400);
+/// The time after which the leader gives up on a lost append.
+const RESEND_DELAY: Duration = Duration::from_secs(2);
+
+type MessageFilter = fn(&Body) -> bool;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits for all of these conditions, and reports a violation for any that is not met in time.
@@ -119,10 +123,13 @@ pub(crate) async fn rolling_restart(world: &SharedWorld) -> Result<(), String> {
         .await?;
         tokio::time::sleep_until(restart_at).await;
         let loss_time = LOSS_TIME + jitter();
-        let is_lost = one_of(&mut rng, &LOST_AFTER_RESTART);
-        world.network.lose_matching(node_id(at), is_lost, loss_time);
+        let mut timeout = RESTART_TIMEOUT;
+        if let Some(is_lost) = one_of(&mut rng, &LOST_AFTER_RESTART) {
+            world.network.lose_matching(node_id(at), is_lost, loss_time);
+            timeout += RESEND_DELAY;
+        }
         world.restart(at).await;
-        let caught_up = await_caught_up(world, Instant::now() + RESTART_TIMEOUT).await;
+        let caught_up = await_caught_up(world, Instant::now() + timeout).await;
         if caught_up.is_err() && world.check_changes_complete().is_err() {
             // The cluster has begun to rebalance, and new replicas take longer.
             await_caught_up(world, Instant::now() + CATCH_UP_TIMEOUT).await?;
