@@ -44,7 +44,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits for all of these conditions, and reports a violation for any that is not met in time.
 pub(crate) async fn await_recovery(world: &SharedWorld) {
-    await_replacements_filled(world).await;
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     // Requests would wake idle ranges, so this comes first.
     if let Err(problem) = await_caught_up(world, Instant::now() + CATCH_UP_TIMEOUT).await {
@@ -67,8 +66,11 @@ pub(crate) async fn await_recovery(world: &SharedWorld) {
         }
     }
     let mut problem = String::new();
+    // With a corrupt node, moves need not finish, and a replacement that needs that node is never filled.
+    let may_fill = || world.has_corrupt_node() && Instant::now() + CATCH_UP_TIMEOUT < deadline;
     while Instant::now() < deadline {
         match world.check_converged() {
+            Ok(()) if may_fill() && is_filling_replacement(world) => {}
             Ok(()) => return,
             Err(other) => problem = other,
         }
@@ -79,23 +81,15 @@ pub(crate) async fn await_recovery(world: &SharedWorld) {
     ));
 }
 
-/// A move cannot finish while a corrupt node stays down, so the later checks do not wait for it. The former
-/// replica may have the last copy of a write, though, until its replacement is filled.
-async fn await_replacements_filled(world: &World) {
-    let is_filled = |(range, primaries): (RangeId, Vec<usize>)| {
+/// Whether a replica is still fetching the data of the one that it replaces, which may be the last copy.
+fn is_filling_replacement(world: &World) -> bool {
+    world.ranges().into_iter().any(|(range, primaries)| {
         let mut processes = primaries.into_iter().filter_map(|at| world.process(at));
-        processes.all(|process| {
-            process.raft.catalog().moves(range).leaving.is_empty()
-                || process.eventual.is_filled(range)
+        processes.any(|process| {
+            !process.raft.catalog().moves(range).leaving.is_empty()
+                && !process.eventual.is_filled(range)
         })
-    };
-    if world.has_corrupt_node() {
-        let are_filled = || world.ranges().into_iter().all(is_filled);
-        // A replacement that needs the corrupt node is never filled.
-        let _ = world
-            .eventually("replicas are filled", CATCH_UP_TIMEOUT, are_filled)
-            .await;
-    }
+    })
 }
 
 /// Restarts some nodes of a recovered cluster in turn. The others must serve reads meanwhile, and each node
