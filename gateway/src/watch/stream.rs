@@ -125,19 +125,10 @@ impl Gateway {
             };
             starts.iter_mut().for_each(forget);
         }
-        // A position from the client is one that some node had reached. Do not reject it as being in the
-        // future just because the local clock is behind.
-        let has_client_position = |range: RangeId| {
-            request
-                .positions
-                .iter()
-                .any(|position| position.range == range.0)
-        };
-        for source in starts
-            .iter()
-            .filter(|source| !has_client_position(source.range))
-        {
-            if let Some(position) = &source.position {
+        // A resumed watch starts where some node had got to, even in ranges that have since split or merged.
+        // Do not reject that as being in the future just because the local clock is behind.
+        if request.positions.is_empty() {
+            for position in starts.iter().filter_map(|source| source.position.as_ref()) {
                 self.check_not_in_future(first_needed_revision(position))?;
             }
         }

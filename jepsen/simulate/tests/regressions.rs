@@ -44,6 +44,12 @@ fn watch_resumes_on_a_node_with_a_lagging_clock() {
     run_with_short_flush(230);
 }
 
+/// The same, if the range of that position had split.
+#[test]
+fn watch_resumes_after_a_split_on_a_node_with_a_lagging_clock() {
+    run_seed(903_772);
+}
+
 /// A node with a corrupt disk spread data that only it had, after the other replicas had converged.
 #[test]
 fn corrupt_node_stays_down_after_healing() {
