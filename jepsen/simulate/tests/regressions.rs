@@ -130,3 +130,10 @@ fn leaving_replica_stays_filled_after_a_restart() {
 fn node_that_reaches_a_split_late_opens_the_current_ranges() {
     run_seed(810_082);
 }
+
+/// The first leader of a keyspace failed before it had committed the quota, and the next one accepted writes
+/// without it (`raft/src/group/new_quotas.rs`).
+#[test]
+fn quota_applies_to_the_first_writes_of_a_new_leader() {
+    run_seed(904_720);
+}

@@ -13,6 +13,7 @@ pub(crate) mod lease_renewals;
 pub(crate) mod lease_timer;
 pub(crate) mod load;
 pub(crate) mod membership;
+pub(crate) mod new_quotas;
 pub(crate) mod proposals;
 pub(crate) mod read_index;
 pub(crate) mod read_lease;
@@ -34,7 +35,7 @@ use quorate_cluster::distances::Distances;
 use quorate_cluster::node_clock::NodeClock;
 use quorate_cluster::replica_ids::node_of;
 use quorate_cluster::transport::{Calls, ENTRY_MAX_BYTES};
-use quorate_proto::internal::Command;
+use quorate_proto::internal::{Command, RangeOptions};
 use quorate_storage::engine::RangeTable;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{LeaseId, NodeId, RangeId, Revision};
@@ -192,6 +193,8 @@ pub struct Group {
     pub(crate) is_closing: AtomicBool,
     /// Caches [`Group::has_applied_own_addition`].
     pub(crate) is_addition_applied: AtomicBool,
+    /// The range's options according to the catalog, if they contain a quota.
+    pub(crate) limited_options: Mutex<Option<Box<RangeOptions>>>,
     /// Where the leader's requests come from.
     pub(crate) request_origins: RequestOrigins,
     /// Snapshots that this replica sends on the leader's behalf.
@@ -409,7 +412,15 @@ impl Group {
             );
         }
         loop {
-            match self.submit(bytes.clone(), deadline).await {
+            let submit = async {
+                if admission.is_throttled
+                    && let Some(quotas) = self.missing_quotas()
+                {
+                    Box::pin(self.submit(quotas, deadline)).await?;
+                }
+                self.submit(bytes.clone(), deadline).await
+            };
+            match submit.await {
                 // Boxed: this is rare, and every write's future would be as large.
                 Err(SubmitError::LeaseExpired) => {
                     Box::pin(self.reconfirm_leadership(refusals, deadline)).await?;

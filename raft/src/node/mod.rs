@@ -710,6 +710,9 @@ impl Inner {
             lease: ReadLeaseState::new(self.options.read_lease),
             gate: WriteGate::default(),
             is_addition_applied: AtomicBool::new(false),
+            limited_options: Mutex::new(view.range(range).and_then(|(keyspace, _)| {
+                crate::group::new_quotas::if_limited(&self.range_options(view, keyspace))
+            })),
             is_closing: AtomicBool::new(false),
             request_origins: RequestOrigins::default(),
             delegated_transfers: DelegatedTransfers::default(),

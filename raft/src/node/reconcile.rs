@@ -24,6 +24,7 @@ use quorate_types::{NodeId, PrefixQuota, RangeId, boxed_future, chain, encode_ke
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::group::new_quotas::if_limited;
 use crate::group::{Group, ProposeError};
 use crate::machine::ApplyOutcome;
 use crate::machine::dedup::WINDOW_RESULTS_DEFAULT;
@@ -642,28 +643,38 @@ impl Inner {
         }
     }
 
-    /// Updates the options of ranges that this node leads to match their keyspaces. The change goes through
-    /// the log, so it takes effect at the same index on all replicas.
-    async fn apply_options(&self, view: &CatalogView) {
+    /// The options that the ranges of a keyspace should have.
+    pub(crate) fn range_options(
+        &self,
+        view: &CatalogView,
+        keyspace: &KeyspaceView,
+    ) -> RangeOptions {
         let window = view
             .wire()
             .settings
             .get(SETTING_WINDOW)
             .and_then(|w| w.parse().ok());
+        let is_kept = view.retained_from(keyspace, self.clock.now()).is_some();
+        let history = keyspace.options.history.as_micros().max(is_kept.into());
+        RangeOptions {
+            history: u64::try_from(history).unwrap_or(u64::MAX),
+            quota: range_quota(keyspace),
+            window: window.unwrap_or(WINDOW_RESULTS_DEFAULT),
+            prefixes: range_prefix_limits(keyspace, view.cluster_version()),
+        }
+    }
+
+    /// Updates the options of ranges that this node leads to match their keyspaces. The change goes through
+    /// the log, so it takes effect at the same index on all replicas.
+    async fn apply_options(&self, view: &CatalogView) {
         for keyspace in view.keyspaces() {
-            let is_kept = view.retained_from(keyspace, self.clock.now()).is_some();
-            let history = keyspace.options.history.as_micros().max(is_kept.into());
-            let wanted = RangeOptions {
-                history: u64::try_from(history).unwrap_or(u64::MAX),
-                quota: range_quota(keyspace),
-                window: window.unwrap_or(WINDOW_RESULTS_DEFAULT),
-                prefixes: range_prefix_limits(keyspace, view.cluster_version()),
-            };
+            let wanted = self.range_options(view, keyspace);
             for range in &keyspace.ranges {
-                let Some(group) = self.group(range.id).filter(|g| g.is_leader()) else {
+                let Some(group) = self.group(range.id) else {
                     continue;
                 };
-                if *group.shared.machine.lock().options() == wanted {
+                *group.limited_options.lock() = if_limited(&wanted);
+                if !group.is_leader() || *group.shared.machine.lock().options() == wanted {
                     continue;
                 }
                 let operation = Some(command::Operation::Options(wanted.clone()));
