@@ -590,8 +590,3 @@ pub(super) fn user_key(keyspace: &KeyspaceView, key: &Bytes) -> Bytes {
     let prefix_bytes = keyspace.options.partitioning.prefix_bytes();
     key.slice(prefix_bytes.min(key.len())..)
 }
-
-/// The first revision that a watch needs to resume at a position.
-pub(super) fn first_needed_revision(position: &EventPosition) -> Revision {
-    Revision(position.complete_revision().0.saturating_add(1))
-}

@@ -37,7 +37,6 @@ use crate::request::validate;
 
 pub use self::events::{Page, PageRequest};
 use self::positions::RangeCursor;
-use self::resume::start_positions;
 pub use self::stream::WatchService;
 
 /// A message ends with the event that brings its keys and values to this size.
@@ -93,23 +92,23 @@ impl WatchSpec {
         }
     }
 
-    /// Validates a request, and returns its parameters and the start positions of its ranges.
+    /// Validates a request, except for its positions, and returns its parameters.
     ///
     /// # Errors
     ///
-    /// A field is invalid or not supported by the keyspace's mode, or a position belongs to another keyspace.
+    /// A field is invalid or not supported by the keyspace's mode.
     fn from_request(
         request: &v1::WatchRequest,
         keyspace: &KeyspaceView,
         progress_interval: Duration,
-    ) -> Result<(WatchSpec, StartPositions), GatewayError> {
+    ) -> Result<WatchSpec, GatewayError> {
         check_mode(request, keyspace)?;
         if request.no_puts && request.no_deletes {
             let problem = "cannot be combined with no_puts, which would filter out all events; omit one of them";
             return Err(GatewayError::field("no_deletes", problem));
         }
         let (start, end) = interval_of(request, &keyspace.options)?;
-        let spec = WatchSpec {
+        Ok(WatchSpec {
             keyspace: keyspace.name.clone(),
             incarnation: keyspace.incarnation,
             start,
@@ -126,9 +125,7 @@ impl WatchSpec {
             tentative: request.tentative,
             is_eventual: keyspace.options.mode == Mode::Eventual,
             progress_interval,
-        };
-        let starts = start_positions(request, keyspace, &spec)?;
-        Ok((spec, starts))
+        })
     }
 
     /// The encoded interval of the watched keys in a range.

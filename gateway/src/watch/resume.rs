@@ -206,6 +206,9 @@ fn client_positions(
 
 /// Where a watch starts in each of its ranges.
 ///
+/// `check_revision` validates `from_revision` if any key starts there. The client's positions are not
+/// checked: another node issued them, and its clock may be ahead of the local one.
+///
 /// # Errors
 ///
 /// A position is invalid or belongs to another keyspace, or the positions do not determine where some keys
@@ -214,6 +217,7 @@ pub(super) fn start_positions(
     request: &v1::WatchRequest,
     keyspace: &KeyspaceView,
     spec: &WatchSpec,
+    check_revision: impl Fn(Revision) -> Result<(), GatewayError>,
 ) -> Result<StartPositions, GatewayError> {
     let default_position = (request.from_revision > 0)
         .then(|| EventPosition::after(Revision(request.from_revision - 1)));
@@ -250,7 +254,10 @@ pub(super) fn start_positions(
                 return Err(GatewayError::field("positions", problem));
             }
             match &default_position {
-                Some(position) => assignment.assign_rest(range.id, position),
+                Some(position) => {
+                    check_revision(Revision(request.from_revision))?;
+                    assignment.assign_rest(range.id, position);
+                }
                 None if assignment.is_empty() => {
                     starts.push(RangeCursor::new(range.id, keys, None));
                     continue;
@@ -350,7 +357,7 @@ mod tests {
 
     fn spec() -> WatchSpec {
         let keyspace = keyspace(vec![range(1, &[])]);
-        let (spec, _) = WatchSpec::from_request(&request(&[]), &keyspace, Duration::ZERO).unwrap();
+        let spec = WatchSpec::from_request(&request(&[]), &keyspace, Duration::ZERO).unwrap();
         WatchSpec {
             undivided_range: None,
             ..spec
@@ -358,7 +365,8 @@ mod tests {
     }
 
     fn resume(range: &RangeView, positions: &[v1::WatchPosition]) -> Result<RangeCursor, String> {
-        let starts = start_positions(&request(positions), &keyspace(vec![range.clone()]), &spec());
+        let keyspace = keyspace(vec![range.clone()]);
+        let starts = start_positions(&request(positions), &keyspace, &spec(), |_| Ok(()));
         Ok(starts.map_err(|error| error.to_string())?.remove(0))
     }
 
@@ -399,6 +407,29 @@ mod tests {
         assert_eq!(later.lagging, [part(1, "m", "z", 5)]);
         let own = resume(&whole, &[plain(4, 10), plain(5, 30), plain(7, 50)]).unwrap();
         assert_eq!(own, cursor(7, keys("a", "z"), &[part(7, "a", "z", 50)]));
+    }
+
+    #[test]
+    fn from_revision_is_checked_only_if_keys_start_there() {
+        let merged = range(7, &[(4, keys("a", "m")), (5, keys("m", "z"))]);
+        let keyspace = keyspace(vec![merged]);
+        let is_rejected = |positions: &[v1::WatchPosition]| {
+            let request = v1::WatchRequest {
+                from_revision: 99,
+                ..request(positions)
+            };
+            let reject = |at| {
+                Err(GatewayError::RevisionFuture {
+                    at,
+                    now: Revision(1),
+                })
+            };
+            let starts = start_positions(&request, &keyspace, &spec(), reject);
+            matches!(starts, Err(GatewayError::RevisionFuture { .. }))
+        };
+        assert!(is_rejected(&[]));
+        assert!(is_rejected(&[plain(4, 10)]));
+        assert!(!is_rejected(&[plain(4, 10), plain(5, 30)]));
     }
 
     #[test]

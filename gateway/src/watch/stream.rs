@@ -23,9 +23,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
 use tonic::{Response, Status};
 
-use super::events::{Page, first_needed_revision};
+use super::events::Page;
 use super::positions::{RangeCursor, successors};
-use super::resume::{plain_positions, self_contained_position};
+use super::resume::{plain_positions, self_contained_position, start_positions};
 use super::source::build_page_request;
 use super::tentative::TentativeRequest;
 use super::uncommitted::UncommittedWrites;
@@ -117,20 +117,15 @@ impl Gateway {
         let catalog = self.node().catalog();
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         let interval = progress_interval(request.progress_interval_ms)?;
-        let (spec, mut starts) = WatchSpec::from_request(&request, keyspace, interval)?;
+        let spec = WatchSpec::from_request(&request, keyspace, interval)?;
+        let check_revision = |revision| self.check_not_in_future(revision);
+        let mut starts = start_positions(&request, keyspace, &spec, check_revision)?;
         permit.add_ranges(starts.len())?;
         if is_planted(Bug::WatchForgetsPositions) && !request.positions.is_empty() {
             let forget = |source: &mut RangeCursor| {
                 *source = RangeCursor::new(source.range, source.keys.clone(), None);
             };
             starts.iter_mut().for_each(forget);
-        }
-        // A resumed watch starts where some node had got to, even in ranges that have since split or merged.
-        // Do not reject that as being in the future just because the local clock is behind.
-        if request.positions.is_empty() {
-            for position in starts.iter().filter_map(|source| source.position.as_ref()) {
-                self.check_not_in_future(first_needed_revision(position))?;
-            }
         }
         let (sender, queue) = mpsc::channel(1);
         let task = WatchTask::new(self.clone(), spec, starts);
