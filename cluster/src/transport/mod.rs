@@ -18,7 +18,7 @@ use quorate_types::limits::MESSAGE_MAX_BYTES;
 pub use calls::{CallError, Calls};
 pub use grpc::{GrpcTransport, PeerService, TransportOptions};
 pub use requests::{NODE, PeerRequest};
-pub use simulated::{DeliveryEvent, FaultRates, Link, SimulatedNetwork};
+pub use simulated::{DeliveryEvent, FaultRates, Link, MessageFilter, SimulatedNetwork};
 
 /// Space reserved in a message for the overhead around an envelope and around an entry in it.
 const OVERHEAD_BYTES: usize = 64 << 10;

@@ -17,7 +17,7 @@ use super::{Class, PeerHandler, PeerTransport, SendError};
 type Lane = (NodeId, NodeId, Class);
 
 /// Selects messages by their content.
-type MessageFilter = fn(&Body) -> bool;
+pub type MessageFilter = fn(&Body) -> bool;
 
 /// Bounds of the delay of one message.
 const DELAY_MIN_MICROSECONDS: u64 = 50;
@@ -355,7 +355,7 @@ impl SimulatedNetwork {
     }
 
     /// For `duration`, loses the messages to a node for which `is_lost` returns true.
-    pub fn lose_matching(&self, to: NodeId, is_lost: fn(&Body) -> bool, duration: Duration) {
+    pub fn lose_matching(&self, to: NodeId, is_lost: MessageFilter, duration: Duration) {
         let loss = (is_lost, Instant::now() + duration);
         self.state.lock().selective_losses.insert(to, loss);
     }

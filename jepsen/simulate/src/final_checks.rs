@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use quorate_cluster::transport::MessageFilter;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1::pipeline_request::Request;
 use quorate_storage::disk::sim::SeededRng;
@@ -38,8 +39,6 @@ const LOST_AFTER_RESTART: [Option<MessageFilter>; 4] = [
 const LOSS_TIME: Duration = Duration::from_millis(400);
 /// The time after which the leader gives up on a lost append.
 const RESEND_DELAY: Duration = Duration::from_secs(2);
-
-type MessageFilter = fn(&Body) -> bool;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits for all of these conditions, and reports a violation for any that is not met in time.
