@@ -25,8 +25,7 @@ impl Gateway {
         request: &v1::MergeRangeRequest,
         deadline: Instant,
     ) -> Result<v1::MergeRangeResponse, GatewayError> {
-        self.learn_keyspace(&request.keyspace).await;
-        let catalog = self.node().catalog();
+        let catalog = self.newest_or_local_catalog(deadline).await;
         let keyspace = any_keyspace(&catalog, &request.keyspace)?;
         check_open(keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;
@@ -35,10 +34,14 @@ impl Gateway {
             return Ok(told);
         }
         let change = |base: &wire::Catalog| with_merge(base, keyspace.id.0, &merge_key);
-        let changed = self.change_topology(deadline, "key", change).await?;
-        let keyspace = any_keyspace(&changed, &request.keyspace)?;
-        merge_progress(&changed, keyspace, &merge_key)
-            .ok_or_else(|| GatewayError::internal("ranges to merge not found"))
+        let progress = |view: &CatalogView| {
+            let keyspace = any_keyspace(view, &request.keyspace).ok()?;
+            merge_progress(view, keyspace, &merge_key)
+        };
+        let changed = self
+            .start_operation(deadline, "key", change, |view| progress(view).is_some())
+            .await?;
+        progress(&changed).ok_or_else(|| GatewayError::internal("ranges to merge not found"))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Operator-requested range splits. The call starts the split or reports its progress. The split continues
 //! independently of the caller: see `quorate_cluster::splits`.
 
-use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
 use quorate_cluster::splits::with_split;
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
@@ -24,8 +24,7 @@ impl Gateway {
         request: &v1::SplitRangeRequest,
         deadline: Instant,
     ) -> Result<v1::SplitRangeResponse, GatewayError> {
-        self.learn_keyspace(&request.keyspace).await;
-        let catalog = self.node().catalog();
+        let catalog = self.newest_or_local_catalog(deadline).await;
         let keyspace = any_keyspace(&catalog, &request.keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;
         let (range, split_key) = keyspace.route(&request.key);
@@ -33,11 +32,14 @@ impl Gateway {
             return Ok(split_progress(halves));
         }
         let change = |base: &wire::Catalog| with_split(base, range.id, &split_key);
-        let changed = self.change_topology(deadline, "key", change).await?;
-        let keyspace = any_keyspace(&changed, &request.keyspace)?;
-        let halves = halves(keyspace, &split_key);
-        halves
-            .map(split_progress)
+        let progress = |view: &CatalogView| {
+            let keyspace = any_keyspace(view, &request.keyspace).ok()?;
+            halves(keyspace, &split_key).map(split_progress)
+        };
+        let changed = self
+            .start_operation(deadline, "key", change, |view| progress(view).is_some())
+            .await?;
+        progress(&changed)
             .ok_or_else(|| GatewayError::internal("split produced no successor ranges"))
     }
 }

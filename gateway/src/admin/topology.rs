@@ -1,7 +1,8 @@
 //! Operator-requested topology changes: moving a replica, draining a node and removing a node.
 //!
 //! Each call starts the operation or reports its progress. The operation continues independently of the
-//! caller: see `quorate_cluster::moves`.
+//! caller: see `quorate_cluster::moves`. Progress comes from the newest catalog, because a stale copy can show
+//! the requested state although a later operation has changed it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +38,7 @@ impl Gateway {
         request: &v1::MoveRangeRequest,
         deadline: Instant,
     ) -> Result<v1::MoveRangeResponse, GatewayError> {
-        let view = self.node().catalog();
+        let view = self.newest_or_local_catalog(deadline).await;
         let (range, from) = (RangeId(request.range), NodeId(request.from));
         let (holders, moves) = (view.replicas(range), view.moves(range));
         if holders.is_empty() {
@@ -77,7 +78,12 @@ impl Gateway {
             }
             tokio::time::sleep(PEER_POLL_INTERVAL).await;
         }
-        self.change_topology(deadline, "range", |base| with_move(base, range, from, to))
+        let change = |base: &wire::Catalog| with_move(base, range, from, to);
+        let has_started = |view: &CatalogView| {
+            let current = view.moves(range).current;
+            current.is_some_and(|current| (current.from, current.to) == (from.0, to.0))
+        };
+        self.start_operation(deadline, "range", change, has_started)
             .await?;
         Ok(response(false, format!("adding a replica on node {to}")))
     }
@@ -165,7 +171,7 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<v1::DrainNodeResponse, GatewayError> {
         let node = NodeId(request.node);
-        let mut view = self.node().catalog();
+        let mut view = self.newest_or_local_catalog(deadline).await;
         let is_draining = |view: &CatalogView| view.node(node).is_some_and(|one| one.draining);
         if is_draining(&view) == request.cancel || view.node(node).is_none_or(|one| one.removed) {
             let change = |base: &wire::Catalog| {
@@ -309,6 +315,28 @@ impl Gateway {
         upgraded.map_err(|error| topology_error("upgrade", error))
     }
 
+    /// Like [`Gateway::change_topology`], but also succeeds if the catalog rejects the change because it
+    /// `has_started` already: the response to an earlier attempt was lost, or another caller was faster.
+    pub(super) async fn start_operation(
+        &self,
+        deadline: Instant,
+        field: &'static str,
+        change: impl Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync,
+        has_started: impl Fn(&CatalogView) -> bool + Send,
+    ) -> Result<Arc<CatalogView>, GatewayError> {
+        match self.node().update_catalog(deadline, change).await {
+            Err(refused @ UpdateError::Refused(_)) => {
+                let newest = self.newest_or_local_catalog(deadline).await;
+                if has_started(&newest) {
+                    return Ok(newest);
+                }
+                Err(topology_error(field, refused))
+            }
+            changed => changed.map_err(|error| topology_error(field, error)),
+        }
+    }
+
+    /// Updates the catalog. A rejected change is reported as an error of the request's `field`.
     pub(crate) async fn change_topology(
         &self,
         deadline: Instant,

@@ -34,6 +34,7 @@ mod mixed_merges;
 mod mixed_splits;
 mod mixed_transactions;
 mod moves;
+mod operator_requests;
 mod pipelines;
 mod private_positions;
 mod receipts;
