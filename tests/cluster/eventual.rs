@@ -218,29 +218,20 @@ async fn deletes_leave_no_tombstones_and_keys_are_not_resurrected() {
         client.delete(format!("k{key}")).await.unwrap();
     }
     let admin = cluster.client();
-    wait_until(
-        "no record on the nodes that are up",
-        CONVERGENCE_TIMEOUT,
-        async || {
-            let Some(range) = first_range(&admin, true).await else {
-                return false;
-            };
-            let up = range
-                .replicas
-                .iter()
-                .filter_map(|replica| replica.eventual.as_ref());
-            let bytes: Vec<u64> = up.map(|store| store.record_bytes).collect();
-            bytes == [0, 0]
-        },
-    )
-    .await;
+    let are_empty = async |nodes: usize| {
+        let Some(range) = first_range(&admin, true).await else {
+            return false;
+        };
+        let replicas = range.replicas.iter();
+        let stores = replicas.filter_map(|replica| replica.eventual.as_ref());
+        stores.map(|store| store.record_bytes).eq(vec![0; nodes])
+    };
+    let on_two = async || are_empty(2).await;
+    wait_until("two empty stores", CONVERGENCE_TIMEOUT, on_two).await;
     cluster.node(3).start();
     cluster.ready().await;
-    let stores = wait_for_convergence(&cluster, CONVERGENCE_TIMEOUT).await;
-    assert!(
-        stores.iter().all(|store| store.record_bytes == 0),
-        "{stores:?}"
-    );
+    let on_three = async || are_empty(3).await;
+    wait_until("three empty stores", CONVERGENCE_TIMEOUT, on_three).await;
     for key in 0..keys {
         let got = client.get(format!("k{key}")).await.unwrap();
         assert!(got.entry.is_none(), "k{key} was resurrected");

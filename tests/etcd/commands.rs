@@ -170,6 +170,9 @@ const AUTH_CALLS: &[(&str, Comparison)] = &[
     ("APP user grant-role app root", Whole),
     ("APP auth disable", Whole),
     ("APP lease grant 600", Whole),
+    ("APP lease revoke LEASE", Whole),
+    // Unlike etcd, Quorate lets a user revoke their own lease whatever keys it has, so this one is root's.
+    ("ROOT lease grant 600", Whole),
     ("ROOT put other v --lease=LEASE", Whole),
     ("APP lease timetolive LEASE --keys", Whole),
     ("APP lease revoke LEASE", Whole),
