@@ -16,7 +16,9 @@ use tokio::time::Instant;
 use crate::cluster::keys::{expect, op_delete, op_get, op_put};
 use crate::cluster::splits::split;
 use crate::cluster::watches::{start_watch, watch};
-use crate::cluster::world::{TIMEOUT, TestCluster, eventually, get, hashed, strong, with_cluster};
+use crate::cluster::world::{
+    TIMEOUT, TestCluster, eventually, get, hashed, level, strong, with_cluster,
+};
 
 const KEYSPACE: &str = "bank";
 const ACCOUNTS: usize = 12;
@@ -275,9 +277,10 @@ async fn scan_page(
 }
 
 /// The total balance in one snapshot.
-async fn sum(world: &TestCluster, node: usize) -> Result<u64, GatewayError> {
+async fn sum(world: &TestCluster, node: usize, read_at: &str) -> Result<u64, GatewayError> {
     let scan = v1::ScanRequest {
         keyspace: KEYSPACE.to_owned(),
+        consistency: level(read_at),
         limit: 5,
         ..Default::default()
     };
@@ -316,6 +319,8 @@ fn check_total_balance<Meanwhile>(
             let amount = INITIAL_BALANCE.to_string();
             world.put(0, KEYSPACE, &account(number), &amount).await;
         }
+        // Let all followers apply the initial balances.
+        tokio::time::sleep(Duration::from_secs(1)).await;
         let mut watcher = start_watch(&world, 2, watch(KEYSPACE, "")).await;
         let world = Arc::new(world);
         let stop = Arc::new(AtomicBool::new(false));
@@ -327,7 +332,9 @@ fn check_total_balance<Meanwhile>(
             tokio::spawn(async move {
                 let mut snapshots = 0;
                 while !stop.load(Ordering::Relaxed) {
-                    let Ok(total) = sum(&world, snapshots % 4).await else {
+                    // A linearizable scan verifies its snapshot. A stale one relies on the closed timestamps.
+                    let read_at = ["linearizable", "stale"][snapshots / 4 % 2];
+                    let Ok(total) = sum(&world, snapshots % 4, read_at).await else {
                         tokio::time::sleep(Duration::from_millis(20)).await;
                         continue;
                     };
@@ -353,7 +360,7 @@ fn check_total_balance<Meanwhile>(
         assert!(done > 50 && snapshots > 0, "{done} and {snapshots}");
         await_settled(&world).await;
         assert_eq!(
-            sum(&world, 0).await.unwrap(),
+            sum(&world, 0, "linearizable").await.unwrap(),
             INITIAL_BALANCE * ACCOUNTS as u64
         );
         // The watch delivers both events of each transfer exactly once, with the same revision.
