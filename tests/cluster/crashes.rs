@@ -67,7 +67,7 @@ async fn kill_and_check(rounds: usize) {
 
 /// Control for the test above: servers that respond before an entry is in the log lose acknowledged
 /// writes, and the same check detects that. Needs a build with planted faults:
-/// `cargo test --features planted-faults --target-dir target/planted --test cluster crashes`.
+/// `cargo test --workspace --features planted-faults --test cluster crashes::`.
 #[cfg(feature = "planted-faults")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ack_before_log_is_detected() {
