@@ -45,7 +45,7 @@ fn wall_clock_lease_is_detected() {
 #[test]
 #[ignore = "slow: searches many seeds"]
 fn hint_resurrecting_collected_value_is_detected() {
-    assert_detected(10, Family::All, Workload::Siblings, Bug::ReviveCollected);
+    assert_detected(78, Family::All, Workload::Siblings, Bug::ReviveCollected);
 }
 
 #[test]
@@ -72,20 +72,7 @@ fn unreserved_compare_keys_are_detected() {
         planted: Bug::ReserveOnlyWrites.into(),
         ..Options::default()
     };
-    find_failing_seed(44, &options);
-}
-
-#[test]
-#[ignore = "slow: searches many seeds"]
-fn lease_reads_fail_when_clock_skew_exceeds_the_bound() {
-    let settings = ["lease-bound-millis=200", "clock-error-millis=2000"];
-    let options = Options {
-        family: Family::Regions,
-        workloads: vec![Workload::Registers],
-        settings: settings.map(|text| Setting::parse(text).unwrap()).into(),
-        ..Options::default()
-    };
-    find_failing_seed(0, &options);
+    find_failing_seed(72, &options);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Seeds that once found a bug, each with a description. A seed's run changes when faults or workloads are
 //! added, so each bug also has a step-by-step test in the crate that contained it.
 
-use quorate_simulate::{Family, Options, Plan, RunHandle, Setting, run};
+use quorate_simulate::{Family, Options, Plan, RunHandle, Setting, Workload, run};
 
 fn run_seed(seed: u64) {
     run_with(seed, &Options::default());
@@ -136,4 +136,27 @@ fn node_that_reaches_a_split_late_opens_the_current_ranges() {
 #[test]
 fn quota_applies_to_the_first_writes_of_a_new_leader() {
     run_seed(904_720);
+}
+
+/// A new leader waits out a read lease by the slowest clock that it knows, so a jump of its own is harmless.
+#[test]
+#[ignore = "slow: several seeds"]
+fn lease_reads_stay_linearizable_when_clocks_jump_past_the_bound() {
+    // Liveness is not checked, because a node rejects requests while its clock is wrong.
+    let settings = [
+        "lease-bound-millis=200",
+        "clock-error-millis=2500",
+        "liveness=0",
+        "ranges=1",
+    ];
+    let parse = |text| Setting::parse(text).unwrap_or_else(|problem| panic!("{problem}"));
+    let options = Options {
+        family: Family::Regions,
+        workloads: vec![Workload::Registers],
+        settings: settings.map(parse).into(),
+        ..Options::default()
+    };
+    for seed in 0..4 {
+        run_with(seed, &options);
+    }
 }
