@@ -116,8 +116,17 @@ impl World {
             }
             sleep(GRACE_PERIOD - stable_for).await;
         }
-        let (started, state, epochs) =
+        let (started, mut state, epochs) =
             (Instant::now(), self.cluster_state(), self.catalog_epochs());
+        // A node that is still joining neither serves nor relays requests.
+        let joining = self.running(&state).into_iter().filter(|(_, process)| {
+            process
+                .raft
+                .catalog()
+                .node(process.raft.node_id())
+                .is_none()
+        });
+        state.down.extend(joining.map(|(at, _)| at));
         self.trace
             .line(|| format!("liveness check: {}", describe(&state)));
         // A put under a unique index depends on all ranges of its keyspace.

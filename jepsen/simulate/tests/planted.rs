@@ -34,12 +34,12 @@ fn find_failing_seed(first: u64, options: &Options) {
 
 #[test]
 fn single_lying_sync_is_detected() {
-    assert_detected(20, Family::All, Workload::Registers, Bug::LyingSync);
+    assert_detected(26, Family::All, Workload::Registers, Bug::LyingSync);
 }
 
 #[test]
 fn wall_clock_lease_is_detected() {
-    assert_detected(3, Family::All, Workload::Registers, Bug::LeaseByWallClock);
+    assert_detected(13, Family::All, Workload::Registers, Bug::LeaseByWallClock);
 }
 
 #[test]

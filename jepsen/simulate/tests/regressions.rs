@@ -160,3 +160,14 @@ fn lease_reads_stay_linearizable_when_clocks_jump_past_the_bound() {
         run_with(seed, &options);
     }
 }
+
+/// The liveness check required service from a node that had no majority to admit it.
+#[test]
+fn joining_node_owes_no_service() {
+    let options = Options {
+        family: Family::Topology,
+        workloads: vec![Workload::Registers],
+        ..Options::default()
+    };
+    run_with(92, &options);
+}

@@ -103,7 +103,7 @@ impl QueryTarget<'_> {
 
     /// Returns the rows of all pages, sorted by key and value, and their snapshot's revision.
     async fn query(self, mut request: v1::QueryRequest) -> Option<(Vec<(Bytes, i64)>, u64)> {
-        let mut rows = Vec::new();
+        let (mut rows, mut page_tokens) = (Vec::new(), BTreeSet::new());
         loop {
             let pending = Request::Query(request.clone());
             let RequestResult::Done(Response::Query(page)) =
@@ -113,6 +113,12 @@ impl QueryTarget<'_> {
             };
             rows.extend(page.entries.into_iter().map(row));
             request.page_token = page.next_page_token;
+            if !page_tokens.insert(request.page_token.clone()) {
+                let workload = self.workload.name();
+                self.world
+                    .report_violation(format!("{workload}: a query returned to an earlier page"));
+                return None;
+            }
             if request.page_token.is_empty() {
                 rows.sort();
                 return Some((rows, page.at_revision));
