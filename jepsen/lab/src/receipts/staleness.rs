@@ -15,11 +15,20 @@ const KEYS_MAX: usize = 20_000;
 /// Receipts round their bound down to this unit.
 const ROUNDING: Duration = Duration::from_millis(1);
 
+#[derive(Clone, Copy, Debug)]
+struct Write {
+    acknowledged: Instant,
+    revision: u64,
+    /// A write with an eventual rung may have been absorbed before its own entry was committed. Its value
+    /// then has an earlier revision than its response.
+    may_be_absorbed: bool,
+}
+
 /// The recent linearizable writes of each key.
 #[derive(Debug)]
 pub(super) struct AcknowledgedWrites {
-    /// Acknowledgement times and revisions, both ascending.
-    by_key: HashMap<Vec<u8>, VecDeque<(Instant, u64)>>,
+    /// Acknowledgement times and revisions are both ascending.
+    by_key: HashMap<Vec<u8>, VecDeque<Write>>,
     clock_skew: Duration,
 }
 
@@ -53,9 +62,14 @@ impl AcknowledgedWrites {
         let writes = self.by_key.entry(key.to_vec()).or_default();
         if writes
             .back()
-            .is_none_or(|(_, last)| *last < receipt.revision)
+            .is_none_or(|last| last.revision < receipt.revision)
         {
-            writes.push_back((now, receipt.revision));
+            let mut levels = exchange.rungs.iter().map(v1::Rung::level);
+            writes.push_back(Write {
+                acknowledged: now,
+                revision: receipt.revision,
+                may_be_absorbed: levels.any(|level| level == v1::Level::Eventual),
+            });
         }
         if writes.len() > WRITES_PER_KEY_MAX {
             writes.pop_front();
@@ -79,11 +93,16 @@ impl AcknowledgedWrites {
         let mut is_tested = false;
         for (key, seen) in revisions_read(exchange, receipt) {
             let writes = self.by_key.get(key).into_iter().flatten();
-            let ages = writes
-                .map(|(at, revision)| (exchange.started.saturating_duration_since(*at), *revision));
-            for (age, revision) in ages.take_while(|(age, _)| *age > bound) {
+            for write in writes {
+                let age = exchange
+                    .started
+                    .saturating_duration_since(write.acknowledged);
+                if age <= bound {
+                    break;
+                }
                 is_tested = true;
-                if seen < revision {
+                let revision = write.revision;
+                if seen < revision && !(write.may_be_absorbed && revision <= receipt.revision) {
                     return Err(format!(
                         "{} at revision {seen} is reported as at most {bound_ms} ms old, but revision \
                          {revision} was acknowledged {} ms before the read",

@@ -26,6 +26,15 @@ fn receipt(level: v1::Rung) -> v1::Receipt {
 
 /// Checks a get that returns `revision`, ten seconds after a put at revision 7.
 fn violations(rungs: &[v1::Rung], claimed: &v1::Receipt, revision: u64) -> String {
+    violations_after_put(&[], rungs, claimed, revision)
+}
+
+fn violations_after_put(
+    put_rungs: &[v1::Rung],
+    rungs: &[v1::Rung],
+    claimed: &v1::Receipt,
+    revision: u64,
+) -> String {
     let keyspace = KeyspaceOptions {
         replication: 3,
         ..KeyspaceOptions::default()
@@ -33,7 +42,7 @@ fn violations(rungs: &[v1::Rung], claimed: &v1::Receipt, revision: u64) -> Strin
     let checker = ReceiptChecker::new(keyspace, Duration::ZERO);
     checker.observe(&Exchange {
         request: &Request::Put(v1::PutRequest::default()),
-        rungs: &[],
+        rungs: put_rungs,
         response: &Response::Put(v1::PutResponse::default()),
         receipt: Some(&receipt(rung(v1::Level::Linearizable))),
         started: Instant::now(),
@@ -97,4 +106,19 @@ fn staleness_bound_must_cover_missed_writes() {
     assert!(check(Some(9_000), 6).contains("revision 7 was acknowledged"));
     assert!(check(Some(60_001), 7).contains("exceeds bounded"));
     assert!(check(None, 7).contains("no staleness"));
+}
+
+#[test]
+fn value_of_a_ladder_may_have_been_absorbed_at_an_earlier_revision() {
+    let ladder = [v1::Level::Linearizable, v1::Level::Eventual].map(rung);
+    let read_at = |revision| {
+        let claimed = v1::Receipt {
+            staleness_ms: Some(0),
+            revision,
+            ..receipt(ladder[0])
+        };
+        violations_after_put(&ladder, &[], &claimed, 6)
+    };
+    assert_eq!(read_at(7), "");
+    assert!(read_at(6).contains("revision 7 was acknowledged"));
 }
