@@ -122,10 +122,10 @@ impl Inner {
         self.is_connected_to(node) && !self.is_disk_slow(node)
     }
 
-    /// Whether `leader`, a peer, is connected to this node and reports a quorum of `group`.
+    /// Whether `leader`, a peer, is connected to this node and reports two-way connections to a quorum of `group`.
     pub(crate) fn keeps_quorum(&self, group: &Group, leader: NodeId) -> bool {
-        let hears = |voter| self.inbound.reports.hears(leader, voter) != Some(false);
-        self.is_connected_to(leader) && group.is_quorum(hears)
+        let disconnected = self.inbound.reports.disconnected(leader);
+        self.is_connected_to(leader) && group.is_quorum(|voter| !disconnected.contains(&voter.0))
     }
 
     /// Whether `peer` is connected to a quorum of `group` whose disks keep up. A peer that is too old to report its
