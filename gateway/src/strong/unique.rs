@@ -3,6 +3,9 @@
 //! The leader publishes the write's claims (`quorate_raft::Claim`), and asks the leaders of all ranges
 //! whether other keys have or claim these terms. If a key has one, the log rejects the write. If another
 //! write claims one, this write backs off briefly. Nothing is stored except the index itself.
+//!
+//! The write gets a later revision than the states that it checked. Otherwise a leader with a slow clock
+//! could take a term at an earlier revision than its release, and snapshots in between would have it twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -241,12 +244,14 @@ impl Gateway {
             let published = group.claim(claims, attempt);
             let published = published.ok_or(AttemptError::Redirect { hint: None })?;
             let request = find_holders_step(&new_terms, attempt, catalog.epoch());
-            let holders = self.find_holders(keyspace, request, deadline).await?;
-            let Some([then, otherwise]) =
-                holders.and_then(|found| rejection_reasons(writes, &new_terms, &found))
+            let Some(found) = self.find_holders(keyspace, request, deadline).await? else {
+                return Ok(None);
+            };
+            let Some([then, otherwise]) = rejection_reasons(writes, &new_terms, &found.holders)
             else {
                 return Ok(None);
             };
+            command.proposed = found.revision.saturating_add(1);
             check = UniqueCheck {
                 then,
                 otherwise,
@@ -273,7 +278,7 @@ impl Gateway {
         keyspace: &KeyspaceView,
         request: Step,
         deadline: Instant,
-    ) -> Result<Option<Vec<Holder>>, AttemptError> {
+    ) -> Result<Option<wire::Holders>, AttemptError> {
         let mut requests = Vec::with_capacity(keyspace.ranges.len());
         for range in &keyspace.ranges {
             requests.push(self.run_step(range, &request, deadline));
@@ -284,15 +289,16 @@ impl Gateway {
             Err(GatewayError::RangeEnded { .. }) => return Ok(None),
             Err(error) => return Err(AttemptError::Retryable(error)),
         };
-        let mut holders = Vec::new();
+        let mut all = wire::Holders::default();
         for response in responses {
             let Answer::Holders(found) = response else {
                 let message = "unexpected response to a uniqueness check";
                 return Err(AttemptError::Rejected(GatewayError::internal(message)));
             };
-            holders.extend(found.holders);
+            all.holders.extend(found.holders);
+            all.revision = all.revision.max(found.revision);
         }
-        Ok(Some(holders))
+        Ok(Some(all))
     }
 
     /// On a range's leader, finds the other keys that have the given terms, or pending writes that claim
@@ -375,7 +381,8 @@ impl Gateway {
                 tokio::task::yield_now().await;
             }
         }
-        Ok(wire::Holders { holders })
+        let revision = group.last_committed().0;
+        Ok(wire::Holders { holders, revision })
     }
 }
 

@@ -171,3 +171,16 @@ fn joining_node_owes_no_service() {
     };
     run_with(92, &options);
 }
+
+/// A leader with a slow clock took a term at an earlier revision than another range had released it
+/// (`gateway/src/strong/unique.rs`).
+#[test]
+fn unique_index_holds_in_every_snapshot_under_clock_skew() {
+    run_seed(900_223);
+}
+
+/// A follower counted one-way links towards its leader's quorum, so `explain` did not report the range as stalled.
+#[test]
+fn explain_notices_a_leader_that_only_hears_a_majority() {
+    run_seed(905_008);
+}

@@ -361,7 +361,8 @@ impl Group {
         let started = Instant::now();
         self.wake();
         self.load.count_command(command.operation.as_ref());
-        command.proposed = self.clock.tick().0;
+        // The caller may have set a minimum revision.
+        command.proposed = command.proposed.max(self.clock.tick().0);
         // Encode before creating the future, so that it holds only the encoded bytes.
         let bytes = CommandBytes::encode(&command);
         let is_throttled = self.range != RangeId::META && is_throttled(command.operation.as_ref());
