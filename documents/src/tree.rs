@@ -256,12 +256,12 @@ pub fn write(document: &Node, form: Form) -> Result<String, DocumentError> {
     }
 }
 
-/// Like [`write`], but for YAML copies each unchanged top-level entry, with its comments, from the first of
+/// Like [`write()`], but for YAML copies each unchanged top-level entry, with its comments, from the first of
 /// `texts` that contains it.
 ///
 /// # Errors
 ///
-/// As [`write`].
+/// As [`write()`].
 pub fn write_like(document: &Node, form: Form, texts: &[&str]) -> Result<String, DocumentError> {
     let like = match form {
         Form::Yaml => crate::yaml_writer::write_like(document, texts),

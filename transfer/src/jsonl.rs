@@ -35,7 +35,7 @@ pub enum Base64Error {
 /// An error parsing a line.
 #[derive(Debug, Error)]
 pub enum LineError {
-    /// Longer than [`LINE_MAX_BYTES`].
+    /// Longer than `LINE_MAX_BYTES`.
     #[error("the line is longer than {LINE_MAX_BYTES} bytes")]
     TooLong,
     /// A byte that is not UTF-8, and its one-based position.

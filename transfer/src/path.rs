@@ -30,7 +30,7 @@ pub enum KeyPathError {
     /// The key has a zero byte, which file systems do not allow.
     #[error("the key contains a zero byte")]
     ZeroByte,
-    /// A segment is longer than [`NAME_MAX_BYTES`].
+    /// A segment is longer than `NAME_MAX_BYTES`.
     #[error("a segment of the key is longer than 255 bytes")]
     PartTooLong,
     /// The same path would be a file for one key and a directory for another.

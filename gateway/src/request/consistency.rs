@@ -21,7 +21,7 @@ use crate::request::errors::GatewayError;
 pub struct ReadRung {
     /// The consistency level.
     pub level: ReadLevel,
-    /// Maximum time to try this rung; for `None`, see [`rung_deadline`].
+    /// Maximum time to try this rung; for `None`, see `rung_deadline`.
     pub budget: Option<Duration>,
 }
 

@@ -1,6 +1,6 @@
 //! The stored form of a secret, and the keys that encrypt it. No I/O.
 //!
-//! A stored secret is [`MAGIC`], a key ID, a random salt, and the value encrypted with AES-256-GCM. As in
+//! A stored secret is `MAGIC`, a key ID, a random salt, and the value encrypted with AES-256-GCM. As in
 //! backups, HKDF derives a separate key from each salt, which makes a fixed nonce safe. The entry's key is
 //! authenticated, so a value cannot be moved to another one. Its keyspace is not: a restore may rename it.
 

@@ -81,7 +81,7 @@ impl RunHandle {
         self.trace.lines()
     }
 
-    /// The trace lines that are relevant to the violations. See [`Trace::summary`].
+    /// The trace lines that are relevant to the violations.
     pub fn summary(&self, violations: &[Violation]) -> Vec<String> {
         self.trace.summary(violations)
     }

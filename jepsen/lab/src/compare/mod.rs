@@ -1,7 +1,7 @@
 //! Measures availability during a partition, with the same load on both sides at every level.
 //!
 //! [`compare`] performs one run in three phases: healthy, partitioned (the "cut"), and healed. Each
-//! level has its own stream of calls on each side ([`probe`]), and each call yields a [`sample`]. The
+//! level has its own stream of calls on each side (`probe`), and each call yields a `sample`. The
 //! analysis is pure code over the samples: `staleness` (lost writes and stale reads), `statistics`
 //! (metrics) and `page` (charts). The `target` trait hides which store is under test. Correctness under
 //! arbitrary faults is tested by `quorate jepsen run` instead. [`run_atlas`] measures many faults in one run.
