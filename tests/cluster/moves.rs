@@ -60,6 +60,7 @@ async fn manual_replica_move_survives_restart_of_both_nodes() {
         cluster.node(id).kill();
         cluster.node(id).start();
     }
+    cluster.ready().await;
     cluster.client().put("between", "v").await.unwrap();
     // The default target is the node with the fewest replicas, which is the original source.
     let back = ["range", "move", &range, "--from", "4", "--output", "json"];
