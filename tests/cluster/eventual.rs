@@ -230,6 +230,7 @@ async fn deletes_leave_no_tombstones_and_keys_are_not_resurrected() {
     wait_until("two empty stores", CONVERGENCE_TIMEOUT, on_two).await;
     cluster.node(3).start();
     cluster.ready().await;
+    wait_for_convergence(&cluster, CONVERGENCE_TIMEOUT).await;
     let on_three = async || are_empty(3).await;
     wait_until("three empty stores", CONVERGENCE_TIMEOUT, on_three).await;
     for key in 0..keys {
