@@ -12,6 +12,7 @@ mod layers;
 mod licences;
 mod mutants;
 mod repository;
+mod seeded_schedules;
 mod silent_skips;
 mod style;
 mod tokens;

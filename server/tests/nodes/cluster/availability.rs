@@ -10,7 +10,9 @@ use quorate_types::{NodeId, RangeId};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::explain::try_all;
-use crate::cluster::world::{TIMEOUT, TestCluster, at_level, eventually, get, level, put};
+use crate::cluster::world::{
+    TIMEOUT, TestCluster, at_level, eventually, get, level, put, run_simulated,
+};
 
 /// A healthy majority must serve again within this time.
 const RECOVERY: Duration = Duration::from_secs(2);
@@ -113,153 +115,169 @@ async fn every_link_state(is_idle: bool) {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-#[tokio::test(start_paused = true)]
-async fn two_connected_nodes_serve_an_active_range_in_every_link_state() {
-    every_link_state(false).await;
+#[test]
+fn two_connected_nodes_serve_an_active_range_in_every_link_state() {
+    run_simulated(async {
+        every_link_state(false).await;
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn two_connected_nodes_serve_an_idle_range_in_every_link_state() {
-    every_link_state(true).await;
+#[test]
+fn two_connected_nodes_serve_an_idle_range_in_every_link_state() {
+    run_simulated(async {
+        every_link_state(true).await;
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn five_replicas_connected_only_through_one_follower_elect_it() {
-    for is_idle in [false, true] {
+#[test]
+fn five_replicas_connected_only_through_one_follower_elect_it() {
+    run_simulated(async {
+        for is_idle in [false, true] {
+            let world = start(11, 5).await;
+            let options = v1::KeyspaceOptions {
+                replication: 5,
+                ..v1::KeyspaceOptions::default()
+            };
+            world.create("five", options).await;
+            let leader = prepare(&world, "five", is_idle).await;
+            let hub = (leader + 1) % 5;
+            let spokes: Vec<usize> = (0..5).filter(|node| *node != hub).collect();
+            for (position, spoke) in spokes.iter().enumerate() {
+                let others: Vec<NodeId> = spokes[position + 1..].iter().copied().map(id).collect();
+                world.network.partition(&[id(*spoke)], &others);
+            }
+            assert!(serves(&world, "five", &[hub]).await, "idle: {is_idle}");
+            sleep(RECOVERY).await;
+            let explain = v1::ExplainRequest {
+                keyspace: "five".to_owned(),
+                key: None,
+            };
+            for spoke in spokes {
+                assert!(serves(&world, "five", &[spoke]).await, "spoke {spoke}");
+                let levels = world.gateways[spoke].explain(&explain).unwrap().levels;
+                assert!(levels[0].servable, "{:?}", levels[0]);
+            }
+        }
+    });
+}
+
+#[test]
+fn every_node_in_a_chain_of_five_serves_writes_and_quorum_scans() {
+    run_simulated(async {
         let world = start(11, 5).await;
         let options = v1::KeyspaceOptions {
             replication: 5,
             ..v1::KeyspaceOptions::default()
         };
         world.create("five", options).await;
-        let leader = prepare(&world, "five", is_idle).await;
-        let hub = (leader + 1) % 5;
-        let spokes: Vec<usize> = (0..5).filter(|node| *node != hub).collect();
-        for (position, spoke) in spokes.iter().enumerate() {
-            let others: Vec<NodeId> = spokes[position + 1..].iter().copied().map(id).collect();
-            world.network.partition(&[id(*spoke)], &others);
+        // The leader is second in the chain, so it keeps its majority and is three links from the last node.
+        let leader = prepare(&world, "five", false).await;
+        let chain: Vec<NodeId> = (4..9).map(|place| id((leader + place) % 5)).collect();
+        for place in 0..3 {
+            world
+                .network
+                .partition(&[chain[place]], &chain[place + 2..]);
         }
-        assert!(serves(&world, "five", &[hub]).await, "idle: {is_idle}");
         sleep(RECOVERY).await;
-        let explain = v1::ExplainRequest {
-            keyspace: "five".to_owned(),
-            key: None,
-        };
-        for spoke in spokes {
-            assert!(serves(&world, "five", &[spoke]).await, "spoke {spoke}");
-            let levels = world.gateways[spoke].explain(&explain).unwrap().levels;
-            assert!(levels[0].servable, "{:?}", levels[0]);
+        for node in 0..5 {
+            assert!(serves(&world, "five", &[node]).await, "node {node}");
+            let scan = Request::Scan(v1::ScanRequest {
+                keyspace: "five".to_owned(),
+                consistency: level("eventual:quorum"),
+                ..v1::ScanRequest::default()
+            });
+            world
+                .request_with_timeout(node, RECOVERY, scan)
+                .await
+                .unwrap();
         }
-    }
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn every_node_in_a_chain_of_five_serves_writes_and_quorum_scans() {
-    let world = start(11, 5).await;
-    let options = v1::KeyspaceOptions {
-        replication: 5,
-        ..v1::KeyspaceOptions::default()
-    };
-    world.create("five", options).await;
-    // The leader is second in the chain, so it keeps its majority and is three links from the last node.
-    let leader = prepare(&world, "five", false).await;
-    let chain: Vec<NodeId> = (4..9).map(|place| id((leader + place) % 5)).collect();
-    for place in 0..3 {
-        world
-            .network
-            .partition(&[chain[place]], &chain[place + 2..]);
-    }
-    sleep(RECOVERY).await;
-    for node in 0..5 {
-        assert!(serves(&world, "five", &[node]).await, "node {node}");
+#[test]
+fn the_hub_of_a_star_keeps_the_ranges_that_only_it_can_lead() {
+    run_simulated(async {
+        let world = start(11, 5).await;
+        let options = v1::KeyspaceOptions {
+            replication: 5,
+            partitioning: "hash(8)".to_owned(),
+            ..v1::KeyspaceOptions::default()
+        };
+        world.create("five", options).await;
+        sleep(RECOVERY).await;
+        let spokes: Vec<NodeId> = (1..5).map(id).collect();
+        for place in 0..3 {
+            world
+                .network
+                .partition(&[spokes[place]], &spokes[place + 1..]);
+        }
+        let catalog = world.nodes[0].catalog();
+        let ranges = &catalog.keyspace("five").unwrap().ranges;
+        let terms = || -> Option<Vec<u64>> {
+            ranges
+                .iter()
+                .map(|it| world.nodes[0].group(it.id)?.leader_term())
+                .collect()
+        };
         let scan = Request::Scan(v1::ScanRequest {
             keyspace: "five".to_owned(),
-            consistency: level("eventual:quorum"),
             ..v1::ScanRequest::default()
         });
         world
-            .request_with_timeout(node, RECOVERY, scan)
+            .request_with_timeout(0, 5 * RECOVERY, scan)
             .await
             .unwrap();
-    }
+        eventually("the hub leads all ranges", || terms().is_some()).await;
+        let elected = terms();
+        sleep(5 * RECOVERY).await;
+        assert_eq!(terms(), elected);
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn the_hub_of_a_star_keeps_the_ranges_that_only_it_can_lead() {
-    let world = start(11, 5).await;
-    let options = v1::KeyspaceOptions {
-        replication: 5,
-        partitioning: "hash(8)".to_owned(),
-        ..v1::KeyspaceOptions::default()
-    };
-    world.create("five", options).await;
-    sleep(RECOVERY).await;
-    let spokes: Vec<NodeId> = (1..5).map(id).collect();
-    for place in 0..3 {
+#[test]
+fn a_leader_with_a_stalled_disk_and_one_follower_transfers_leadership() {
+    run_simulated(async {
+        let world = start(17, 3).await;
+        let leader = prepare(&world, "default", false).await;
         world
             .network
-            .partition(&[spokes[place]], &spokes[place + 1..]);
-    }
-    let catalog = world.nodes[0].catalog();
-    let ranges = &catalog.keyspace("five").unwrap().ranges;
-    let terms = || -> Option<Vec<u64>> {
-        ranges
-            .iter()
-            .map(|it| world.nodes[0].group(it.id)?.leader_term())
-            .collect()
-    };
-    let scan = Request::Scan(v1::ScanRequest {
-        keyspace: "five".to_owned(),
-        ..v1::ScanRequest::default()
+            .partition(&[id(leader)], &[id((leader + 1) % 3)]);
+        sleep(RECOVERY).await;
+        world.disks[leader].set_sync_latency(Duration::from_secs(25));
+        assert!(serves(&world, "default", &[(leader + 2) % 3]).await);
     });
-    world
-        .request_with_timeout(0, 5 * RECOVERY, scan)
-        .await
-        .unwrap();
-    eventually("the hub leads all ranges", || terms().is_some()).await;
-    let elected = terms();
-    sleep(5 * RECOVERY).await;
-    assert_eq!(terms(), elected);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_leader_with_a_stalled_disk_and_one_follower_transfers_leadership() {
-    let world = start(17, 3).await;
-    let leader = prepare(&world, "default", false).await;
-    world
-        .network
-        .partition(&[id(leader)], &[id((leader + 1) % 3)]);
-    sleep(RECOVERY).await;
-    world.disks[leader].set_sync_latency(Duration::from_secs(25));
-    assert!(serves(&world, "default", &[(leader + 2) % 3]).await);
+#[test]
+fn a_lost_leadership_transfer_does_not_stop_the_range() {
+    run_simulated(async {
+        let world = start(13, 3).await;
+        for is_idle in [true, false, true] {
+            let leader = prepare(&world, "default", is_idle).await;
+            let group = world.nodes[leader].group(range(&world, "default")).unwrap();
+            world.isolate(leader);
+            let blip = Instant::now() + Duration::from_millis(100);
+            let moved = group.transfer_leadership(id((leader + 1) % 3), blip).await;
+            assert!(moved.is_err());
+            world.network.heal();
+            assert!(serves(&world, "default", &[0, 1, 2]).await, "{is_idle}");
+        }
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_lost_leadership_transfer_does_not_stop_the_range() {
-    let world = start(13, 3).await;
-    for is_idle in [true, false, true] {
-        let leader = prepare(&world, "default", is_idle).await;
+#[test]
+fn a_leadership_transfer_to_the_leader_changes_nothing() {
+    run_simulated(async {
+        let world = start(13, 3).await;
+        let leader = prepare(&world, "default", true).await;
         let group = world.nodes[leader].group(range(&world, "default")).unwrap();
-        world.isolate(leader);
-        let blip = Instant::now() + Duration::from_millis(100);
-        let moved = group.transfer_leadership(id((leader + 1) % 3), blip).await;
-        assert!(moved.is_err());
-        world.network.heal();
-        assert!(serves(&world, "default", &[0, 1, 2]).await, "{is_idle}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_leadership_transfer_to_the_leader_changes_nothing() {
-    let world = start(13, 3).await;
-    let leader = prepare(&world, "default", true).await;
-    let group = world.nodes[leader].group(range(&world, "default")).unwrap();
-    let term = group.leader_term();
-    let moved = group.transfer_leadership(id(leader), Instant::now() + RECOVERY);
-    moved.await.unwrap();
-    sleep(RECOVERY).await;
-    assert!(serves(&world, "default", &[leader]).await);
-    assert_eq!(group.leader_term(), term);
+        let term = group.leader_term();
+        let moved = group.transfer_leadership(id(leader), Instant::now() + RECOVERY);
+        moved.await.unwrap();
+        sleep(RECOVERY).await;
+        assert!(serves(&world, "default", &[leader]).await);
+        assert_eq!(group.leader_term(), term);
+    });
 }
 
 async fn alarms(world: &TestCluster, node: usize) -> Vec<String> {
@@ -294,123 +312,133 @@ async fn assert_all_levels_served(world: &TestCluster, node: usize, when: &str) 
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn every_level_is_served_on_a_node_with_a_stalled_disk() {
-    for is_leader in [true, false] {
-        let world = start(17, 3).await;
-        let leader = prepare(&world, "default", false).await;
-        let stalled = if is_leader { leader } else { (leader + 1) % 3 };
-        world.disks[stalled].set_sync_latency(Duration::from_secs(25));
-        let started = Instant::now();
-        while started.elapsed() < Duration::from_secs(8) {
-            let when = format!("leader: {is_leader}, after {:?}", started.elapsed());
-            for node in 0..3 {
-                assert_all_levels_served(&world, node, &when).await;
+#[test]
+fn every_level_is_served_on_a_node_with_a_stalled_disk() {
+    run_simulated(async {
+        for is_leader in [true, false] {
+            let world = start(17, 3).await;
+            let leader = prepare(&world, "default", false).await;
+            let stalled = if is_leader { leader } else { (leader + 1) % 3 };
+            world.disks[stalled].set_sync_latency(Duration::from_secs(25));
+            let started = Instant::now();
+            while started.elapsed() < Duration::from_secs(8) {
+                let when = format!("leader: {is_leader}, after {:?}", started.elapsed());
+                for node in 0..3 {
+                    assert_all_levels_served(&world, node, &when).await;
+                }
+                sleep(Duration::from_millis(150)).await;
             }
-            sleep(Duration::from_millis(150)).await;
-        }
-        assert_eq!(alarms(&world, stalled).await, ["disk-stalled"]);
-        assert!(world.gateways[stalled].ready().is_err());
-        assert_ne!(world.leader("default", KEY).await, stalled);
-        assert_eq!(mispredicted(&world, 0).await, [""; 0]);
+            assert_eq!(alarms(&world, stalled).await, ["disk-stalled"]);
+            assert!(world.gateways[stalled].ready().is_err());
+            assert_ne!(world.leader("default", KEY).await, stalled);
+            assert_eq!(mispredicted(&world, 0).await, [""; 0]);
 
-        world.disks[stalled].set_sync_latency(Duration::ZERO);
-        eventually("the node is ready again", || {
-            world.gateways[stalled].ready().is_ok()
-        })
-        .await;
-        sleep(2 * RECOVERY).await;
-        assert_eq!(alarms(&world, stalled).await, [""; 0]);
-        assert_eq!(mispredicted(&world, 1).await, [""; 0]);
-    }
+            world.disks[stalled].set_sync_latency(Duration::ZERO);
+            eventually("the node is ready again", || {
+                world.gateways[stalled].ready().is_ok()
+            })
+            .await;
+            sleep(2 * RECOVERY).await;
+            assert_eq!(alarms(&world, stalled).await, [""; 0]);
+            assert_eq!(mispredicted(&world, 1).await, [""; 0]);
+        }
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_write_does_not_count_a_disk_that_has_not_synced() {
-    let world = start(19, 3).await;
-    let stalled = (prepare(&world, "default", false).await + 1) % 3;
-    world.disks[stalled].set_sync_latency(Duration::from_secs(25));
-    let write = || at_level(put("default", KEY, "value"), "eventual:one");
-    let response = world
-        .request_with_timeout(stalled, RECOVERY, write())
-        .await
-        .unwrap();
-    let Response::Put(response) = response else {
-        panic!("{response:?}");
-    };
-    let replicas = response.receipt.unwrap().replicas;
-    assert!(!replicas.is_empty() && !replicas.contains(&id(stalled).0));
-    world.isolate(stalled);
-    assert!(
-        world
+#[test]
+fn a_write_does_not_count_a_disk_that_has_not_synced() {
+    run_simulated(async {
+        let world = start(19, 3).await;
+        let stalled = (prepare(&world, "default", false).await + 1) % 3;
+        world.disks[stalled].set_sync_latency(Duration::from_secs(25));
+        let write = || at_level(put("default", KEY, "value"), "eventual:one");
+        let response = world
             .request_with_timeout(stalled, RECOVERY, write())
             .await
-            .is_err()
-    );
-}
-
-#[tokio::test(start_paused = true)]
-async fn writes_are_served_when_every_disk_is_slow() {
-    let world = start(23, 3).await;
-    for disk in &world.disks {
-        disk.set_sync_latency(Duration::from_millis(1_200));
-    }
-    for level in ["eventual:one", LADDER].repeat(3) {
-        let write = at_level(put("default", KEY, "value"), level);
-        world.request_with_timeout(0, TIMEOUT, write).await.unwrap();
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_node_that_is_cut_off_from_the_leader_serves_every_level() {
-    let world = start(29, 3).await;
-    let leader = prepare(&world, "default", false).await;
-    let follower = (leader + 1) % 3;
-    world.network.partition(&[id(leader)], &[id(follower)]);
-    for _ in 0..20 {
-        world.put(leader, "default", KEY, "value").await;
-        sleep(RECOVERY / 20).await;
-    }
-    for node in [leader, follower] {
-        for level in ["linearizable", "eventual:all"] {
-            let write = at_level(put("default", KEY, "value"), level);
+            .unwrap();
+        let Response::Put(response) = response else {
+            panic!("{response:?}");
+        };
+        let replicas = response.receipt.unwrap().replicas;
+        assert!(!replicas.is_empty() && !replicas.contains(&id(stalled).0));
+        world.isolate(stalled);
+        assert!(
             world
-                .request_with_timeout(node, RECOVERY, write)
+                .request_with_timeout(stalled, RECOVERY, write())
                 .await
-                .unwrap();
-        }
-        assert_eq!(world.gateways[node].check_linearizable(), Ok(()));
-    }
+                .is_err()
+        );
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn an_increment_on_a_stalled_disk_ends_at_its_deadline() {
-    let world = start(31, 3).await;
-    let options = v1::KeyspaceOptions {
-        conflict: "counter".to_owned(),
-        ..v1::KeyspaceOptions::default()
-    };
-    world.create("counters", options).await;
-    let increment = || {
-        let request = Request::Update(v1::UpdateRequest {
-            keyspace: "counters".to_owned(),
-            key: KEY.into(),
-            change: Some(v1::Change {
-                change: Some(v1::change::Change::Increment(1)),
-            }),
-            consistency: level("eventual:one"),
-            ..v1::UpdateRequest::default()
-        });
-        tokio::time::timeout(
-            2 * RECOVERY,
-            world.request_with_timeout(0, RECOVERY, request),
-        )
-    };
-    increment().await.unwrap().unwrap();
-    world.disks[0].set_sync_latency(Duration::from_secs(25));
-    // It folds the first increment, so it must not be replicated before it is synced.
-    increment().await.unwrap().unwrap_err();
-    increment().await.unwrap().unwrap();
+#[test]
+fn writes_are_served_when_every_disk_is_slow() {
+    run_simulated(async {
+        let world = start(23, 3).await;
+        for disk in &world.disks {
+            disk.set_sync_latency(Duration::from_millis(1_200));
+        }
+        for level in ["eventual:one", LADDER].repeat(3) {
+            let write = at_level(put("default", KEY, "value"), level);
+            world.request_with_timeout(0, TIMEOUT, write).await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_node_that_is_cut_off_from_the_leader_serves_every_level() {
+    run_simulated(async {
+        let world = start(29, 3).await;
+        let leader = prepare(&world, "default", false).await;
+        let follower = (leader + 1) % 3;
+        world.network.partition(&[id(leader)], &[id(follower)]);
+        for _ in 0..20 {
+            world.put(leader, "default", KEY, "value").await;
+            sleep(RECOVERY / 20).await;
+        }
+        for node in [leader, follower] {
+            for level in ["linearizable", "eventual:all"] {
+                let write = at_level(put("default", KEY, "value"), level);
+                world
+                    .request_with_timeout(node, RECOVERY, write)
+                    .await
+                    .unwrap();
+            }
+            assert_eq!(world.gateways[node].check_linearizable(), Ok(()));
+        }
+    });
+}
+
+#[test]
+fn an_increment_on_a_stalled_disk_ends_at_its_deadline() {
+    run_simulated(async {
+        let world = start(31, 3).await;
+        let options = v1::KeyspaceOptions {
+            conflict: "counter".to_owned(),
+            ..v1::KeyspaceOptions::default()
+        };
+        world.create("counters", options).await;
+        let increment = || {
+            let request = Request::Update(v1::UpdateRequest {
+                keyspace: "counters".to_owned(),
+                key: KEY.into(),
+                change: Some(v1::Change {
+                    change: Some(v1::change::Change::Increment(1)),
+                }),
+                consistency: level("eventual:one"),
+                ..v1::UpdateRequest::default()
+            });
+            tokio::time::timeout(
+                2 * RECOVERY,
+                world.request_with_timeout(0, RECOVERY, request),
+            )
+        };
+        increment().await.unwrap().unwrap();
+        world.disks[0].set_sync_latency(Duration::from_secs(25));
+        // It folds the first increment, so it must not be replicated before it is synced.
+        increment().await.unwrap().unwrap_err();
+        increment().await.unwrap().unwrap();
+    });
 }
 
 /// Starts five nodes with five replicas of the keyspace `five`. Returns the nodes' indexes, the leader first.
@@ -437,66 +465,74 @@ fn connect_only(world: &TestCluster, hub: usize, spokes: &[usize]) {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_leader_whose_quorum_needs_a_stalled_follower_transfers_leadership() {
-    let (world, [leader, stalled, hub, fourth, fifth]) = start_five(37).await;
-    world
-        .network
-        .partition(&[id(leader)], &[id(fourth), id(fifth)]);
-    world.disks[stalled].set_sync_latency(Duration::from_secs(25));
-    // The first write reveals the stall.
-    serves(&world, "five", &[hub]).await;
-    assert!(serves(&world, "five", &[hub]).await);
+#[test]
+fn a_leader_whose_quorum_needs_a_stalled_follower_transfers_leadership() {
+    run_simulated(async {
+        let (world, [leader, stalled, hub, fourth, fifth]) = start_five(37).await;
+        world
+            .network
+            .partition(&[id(leader)], &[id(fourth), id(fifth)]);
+        world.disks[stalled].set_sync_latency(Duration::from_secs(25));
+        // The first write reveals the stall.
+        serves(&world, "five", &[hub]).await;
+        assert!(serves(&world, "five", &[hub]).await);
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn explain_reports_a_hub_whose_log_is_too_old_for_it_to_be_elected() {
-    let (world, [leader, hub, spoke, other_spoke, _]) = start_five(41).await;
-    world.isolate(hub);
-    world.put(leader, "five", KEY, "missed").await;
-    connect_only(&world, hub, &[spoke, other_spoke]);
-    sleep(2 * RECOVERY).await;
-    let explain = v1::ExplainRequest {
-        keyspace: "five".to_owned(),
-        key: None,
-    };
-    let levels = world.gateways[spoke].explain(&explain).unwrap().levels;
-    assert!(!levels[0].servable, "{:?}", levels[0]);
-    assert!(!serves(&world, "five", &[spoke]).await);
+#[test]
+fn explain_reports_a_hub_whose_log_is_too_old_for_it_to_be_elected() {
+    run_simulated(async {
+        let (world, [leader, hub, spoke, other_spoke, _]) = start_five(41).await;
+        world.isolate(hub);
+        world.put(leader, "five", KEY, "missed").await;
+        connect_only(&world, hub, &[spoke, other_spoke]);
+        sleep(2 * RECOVERY).await;
+        let explain = v1::ExplainRequest {
+            keyspace: "five".to_owned(),
+            key: None,
+        };
+        let levels = world.gateways[spoke].explain(&explain).unwrap().levels;
+        assert!(!levels[0].servable, "{:?}", levels[0]);
+        assert!(!serves(&world, "five", &[spoke]).await);
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn the_past_delay_of_a_disconnected_peer_does_not_stretch_timeouts() {
-    let (world, [leader, hub, spoke, other_spoke, delayed]) = start_five(43).await;
-    let set_delay = |delay| {
-        for node in 0..5 {
-            world.network.set_link_latency(id(node), id(delayed), delay);
-        }
-    };
-    set_delay(Duration::from_millis(1_500));
-    sleep(3 * RECOVERY).await;
-    world.put(leader, "five", KEY, "value").await;
-    // The hub can be elected only if its log is complete.
-    sleep(RECOVERY / 4).await;
-    connect_only(&world, hub, &[spoke, other_spoke]);
-    set_delay(Duration::ZERO);
-    sleep(RECOVERY).await;
-    assert!(serves(&world, "five", &[hub]).await);
+#[test]
+fn the_past_delay_of_a_disconnected_peer_does_not_stretch_timeouts() {
+    run_simulated(async {
+        let (world, [leader, hub, spoke, other_spoke, delayed]) = start_five(43).await;
+        let set_delay = |delay| {
+            for node in 0..5 {
+                world.network.set_link_latency(id(node), id(delayed), delay);
+            }
+        };
+        set_delay(Duration::from_millis(1_500));
+        sleep(3 * RECOVERY).await;
+        world.put(leader, "five", KEY, "value").await;
+        // The hub can be elected only if its log is complete.
+        sleep(RECOVERY / 4).await;
+        connect_only(&world, hub, &[spoke, other_spoke]);
+        set_delay(Duration::ZERO);
+        sleep(RECOVERY).await;
+        assert!(serves(&world, "five", &[hub]).await);
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_stand_in_does_not_forward_a_write_to_a_stalled_replica() {
-    let world = start(47, 4).await;
-    let (replicas, _) = world.replicas("default", KEY);
-    let stand_in = (0..4).find(|it| !replicas.contains(it)).unwrap();
-    world.disks[replicas[0]].set_sync_latency(Duration::from_secs(25));
-    world.put(replicas[1], "default", KEY, "value").await;
-    connect_only(&world, stand_in, &replicas[..1]);
-    sleep(RECOVERY).await;
-    let write = at_level(put("default", KEY, "value"), "eventual:one");
-    let response = world.request_with_timeout(stand_in, RECOVERY, write).await;
-    let Ok(Response::Put(put)) = response else {
-        panic!("{response:?}");
-    };
-    assert_eq!(put.receipt.unwrap().node, id(stand_in).0);
+#[test]
+fn a_stand_in_does_not_forward_a_write_to_a_stalled_replica() {
+    run_simulated(async {
+        let world = start(47, 4).await;
+        let (replicas, _) = world.replicas("default", KEY);
+        let stand_in = (0..4).find(|it| !replicas.contains(it)).unwrap();
+        world.disks[replicas[0]].set_sync_latency(Duration::from_secs(25));
+        world.put(replicas[1], "default", KEY, "value").await;
+        connect_only(&world, stand_in, &replicas[..1]);
+        sleep(RECOVERY).await;
+        let write = at_level(put("default", KEY, "value"), "eventual:one");
+        let response = world.request_with_timeout(stand_in, RECOVERY, write).await;
+        let Ok(Response::Put(put)) = response else {
+            panic!("{response:?}");
+        };
+        assert_eq!(put.receipt.unwrap().node, id(stand_in).0);
+    });
 }

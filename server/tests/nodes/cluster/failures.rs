@@ -8,7 +8,7 @@ use quorate_types::{Effect, Reason};
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::cluster::world::{TIMEOUT, TestCluster, get, level, put, with_cluster};
+use crate::cluster::world::{TIMEOUT, TestCluster, get, level, put, run_simulated, with_cluster};
 
 #[test]
 fn writes_continue_when_the_leader_is_isolated() {
@@ -123,12 +123,7 @@ fn a_request_past_its_deadline_has_no_effect() {
 
 #[test]
 fn requests_over_the_limit_are_rejected_with_retry_after() {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .start_paused(true)
-        .build()
-        .unwrap();
-    runtime.block_on(async {
+    run_simulated(async {
         let limits = Limits {
             requests_max: 4,
             ..Limits::default()

@@ -7,7 +7,7 @@ use quorate_proto::v1;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::splits::{KEYSPACE, split};
-use crate::cluster::world::{TIMEOUT, TestCluster, strong};
+use crate::cluster::world::{TIMEOUT, TestCluster, run_simulated, strong};
 
 async fn lose_a_replica_during_the_second_split(mode: &str) {
     let world = TestCluster::with_nodes(5, Limits::default(), 5).await;
@@ -60,12 +60,16 @@ async fn lose_a_replica_during_the_second_split(mode: &str) {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_strong_range_survives_the_loss_of_a_replica_during_a_split() {
-    lose_a_replica_during_the_second_split("strong").await;
+#[test]
+fn a_strong_range_survives_the_loss_of_a_replica_during_a_split() {
+    run_simulated(async {
+        lose_a_replica_during_the_second_split("strong").await;
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_mixed_range_survives_the_loss_of_a_replica_during_a_split() {
-    lose_a_replica_during_the_second_split("mixed").await;
+#[test]
+fn a_mixed_range_survives_the_loss_of_a_replica_during_a_split() {
+    run_simulated(async {
+        lose_a_replica_during_the_second_split("mixed").await;
+    });
 }

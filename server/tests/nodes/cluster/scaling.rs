@@ -10,7 +10,7 @@ use quorate_types::{NodeId, RangeId};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::upgrades::set_cluster_version;
-use crate::cluster::world::{TIMEOUT, TestCluster, eventually};
+use crate::cluster::world::{TIMEOUT, TestCluster, eventually, run_simulated};
 
 /// Long enough for failures to be detected and gauges to be updated.
 const SETTLE: Duration = Duration::from_secs(5);
@@ -52,126 +52,134 @@ async fn meta_voters(world: &TestCluster) -> Vec<u64> {
     voters
 }
 
-#[tokio::test(start_paused = true)]
-async fn five_nodes_scale_down_to_three_upgrade_and_scale_up() {
-    let world = start(421, 5).await;
-    world.put(0, "default", "key", "value").await;
-    drain(&world, 5).await;
-    drain(&world, 4).await;
-    assert_eq!(meta_voters(&world).await, [1, 2, 3]);
-    assert!(request_drain(&world, 3, false).await.is_err());
+#[test]
+fn five_nodes_scale_down_to_three_upgrade_and_scale_up() {
+    run_simulated(async {
+        let world = start(421, 5).await;
+        world.put(0, "default", "key", "value").await;
+        drain(&world, 5).await;
+        drain(&world, 4).await;
+        assert_eq!(meta_voters(&world).await, [1, 2, 3]);
+        assert!(request_drain(&world, 3, false).await.is_err());
 
-    // Two of the three remaining nodes are a majority.
-    world
-        .network
-        .partition(&[1, 2].map(NodeId), &[3, 4, 5].map(NodeId));
-    sleep(SETTLE).await;
-    set_cluster_version(&world, REGIONS_VERSION).await;
-    let finish = async || {
-        world.gateways[0]
-            .finish_upgrade(Instant::now() + TIMEOUT)
-            .await
-    };
-    let refused = finish().await.unwrap_err().to_string();
-    assert!(refused.contains("node 3 is unreachable"), "{refused}");
-    world.network.heal();
-    world
-        .network
-        .partition(&[1, 2, 3].map(NodeId), &[4, 5].map(NodeId));
-    sleep(SETTLE).await;
-    let status = world.gateways[0].status().await;
-    assert_eq!(
-        status.nodes.iter().filter(|it| is_scaled_down(it)).count(),
-        2
-    );
-    assert_eq!(finish().await.unwrap(), CLUSTER_VERSION);
-    let early = request_drain(&world, 4, true)
-        .await
-        .unwrap_err()
-        .to_string();
-    assert!(early.contains("start it with the new binary"), "{early}");
-
-    world.network.heal();
-    sleep(SETTLE).await;
-    for node in [4, 5] {
-        request_drain(&world, node, true).await.unwrap();
-    }
-    let has_five = || world.nodes[0].catalog().meta_voters().len() == 5;
-    eventually("the meta range has five voters", has_five).await;
-    sleep(SETTLE).await;
-    assert_eq!(meta_voters(&world).await, [1, 2, 3, 4, 5]);
-    world
-        .network
-        .partition(&[1, 4, 5].map(NodeId), &[2, 3].map(NodeId));
-    sleep(SETTLE).await;
-    set_cluster_version(&world, CLUSTER_VERSION).await;
-    world.network.heal();
-    assert_eq!(world.value(4, "default", "key").await.unwrap(), "value");
-}
-
-#[tokio::test(start_paused = true)]
-async fn resizing_the_meta_range_survives_partitions() {
-    let world = start(424, 5).await;
-    let is_resizing = || {
-        let mut catalogs = world.nodes.iter().map(|node| node.catalog());
-        catalogs.any(|catalog| catalog.moves(RangeId::META).current.is_some())
-    };
-    // The first side has a majority of the five voters, but not of the four that remain.
-    let sides = ([1, 2, 5].map(NodeId), [3, 4].map(NodeId));
-    for (cancel, voters) in [(false, 4), (true, 5)] {
-        request_drain(&world, 5, cancel).await.unwrap();
-        eventually("the resize has started", is_resizing).await;
-        world.network.partition(&sides.0, &sides.1);
+        // Two of the three remaining nodes are a majority.
+        world
+            .network
+            .partition(&[1, 2].map(NodeId), &[3, 4, 5].map(NodeId));
         sleep(SETTLE).await;
+        set_cluster_version(&world, REGIONS_VERSION).await;
+        let finish = async || {
+            world.gateways[0]
+                .finish_upgrade(Instant::now() + TIMEOUT)
+                .await
+        };
+        let refused = finish().await.unwrap_err().to_string();
+        assert!(refused.contains("node 3 is unreachable"), "{refused}");
         world.network.heal();
-        eventually("the resize has ended", || {
-            let catalog = world.nodes[0].catalog();
-            catalog.meta_voters().len() == voters && catalog.moving().is_empty()
-        })
-        .await;
+        world
+            .network
+            .partition(&[1, 2, 3].map(NodeId), &[4, 5].map(NodeId));
         sleep(SETTLE).await;
-        let expected: Vec<u64> = (1..).take(voters).collect();
-        assert_eq!(meta_voters(&world).await, expected);
-    }
+        let status = world.gateways[0].status().await;
+        assert_eq!(
+            status.nodes.iter().filter(|it| is_scaled_down(it)).count(),
+            2
+        );
+        assert_eq!(finish().await.unwrap(), CLUSTER_VERSION);
+        let early = request_drain(&world, 4, true)
+            .await
+            .unwrap_err()
+            .to_string();
+        assert!(early.contains("start it with the new binary"), "{early}");
+
+        world.network.heal();
+        sleep(SETTLE).await;
+        for node in [4, 5] {
+            request_drain(&world, node, true).await.unwrap();
+        }
+        let has_five = || world.nodes[0].catalog().meta_voters().len() == 5;
+        eventually("the meta range has five voters", has_five).await;
+        sleep(SETTLE).await;
+        assert_eq!(meta_voters(&world).await, [1, 2, 3, 4, 5]);
+        world
+            .network
+            .partition(&[1, 4, 5].map(NodeId), &[2, 3].map(NodeId));
+        sleep(SETTLE).await;
+        set_cluster_version(&world, CLUSTER_VERSION).await;
+        world.network.heal();
+        assert_eq!(world.value(4, "default", "key").await.unwrap(), "value");
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn unreachable_spare_is_not_chosen() {
-    let world = start(422, 4).await;
-    drain(&world, 4).await;
-    request_drain(&world, 4, true).await.unwrap();
-    world
-        .network
-        .partition(&[1, 2].map(NodeId), &[3, 4].map(NodeId));
-    sleep(SETTLE).await;
-    let replace = async || {
-        let (progress, _) = tokio::sync::mpsc::channel(1);
-        world.nodes[0].replace_node(NodeId(3), None, progress).await
-    };
-    let epoch = world.nodes[0].catalog().epoch();
-    let refused = replace().await;
-    assert!(
-        matches!(refused, Err(ReplaceError::Unsuitable(_))),
-        "{refused:?}"
-    );
-    assert_eq!(world.nodes[0].catalog().epoch(), epoch);
-    world.network.heal();
-    world.isolate(2);
-    assert_eq!(replace().await, Ok(NodeId(4)));
-    world.put(0, "default", "key", "value").await;
+#[test]
+fn resizing_the_meta_range_survives_partitions() {
+    run_simulated(async {
+        let world = start(424, 5).await;
+        let is_resizing = || {
+            let mut catalogs = world.nodes.iter().map(|node| node.catalog());
+            catalogs.any(|catalog| catalog.moves(RangeId::META).current.is_some())
+        };
+        // The first side has a majority of the five voters, but not of the four that remain.
+        let sides = ([1, 2, 5].map(NodeId), [3, 4].map(NodeId));
+        for (cancel, voters) in [(false, 4), (true, 5)] {
+            request_drain(&world, 5, cancel).await.unwrap();
+            eventually("the resize has started", is_resizing).await;
+            world.network.partition(&sides.0, &sides.1);
+            sleep(SETTLE).await;
+            world.network.heal();
+            eventually("the resize has ended", || {
+                let catalog = world.nodes[0].catalog();
+                catalog.meta_voters().len() == voters && catalog.moving().is_empty()
+            })
+            .await;
+            sleep(SETTLE).await;
+            let expected: Vec<u64> = (1..).take(voters).collect();
+            assert_eq!(meta_voters(&world).await, expected);
+        }
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn stopped_drained_node_is_not_reported_as_unreachable() {
-    let world = start(423, 4).await;
-    drain(&world, 4).await;
-    // The recorder is thread-local; the whole cluster runs on this thread.
-    let recorder = recorder().unwrap();
-    let _recorder_guard = metrics::set_default_local_recorder(&recorder);
-    let series = |value| format!("quorate_peer_reachable{{peer=\"4\"}} {value}");
-    sleep(SETTLE).await;
-    assert!(recorder.handle().render().contains(&series("1")));
-    world.isolate(3);
-    sleep(SETTLE).await;
-    assert!(recorder.handle().render().contains(&series("NaN")));
+#[test]
+fn unreachable_spare_is_not_chosen() {
+    run_simulated(async {
+        let world = start(422, 4).await;
+        drain(&world, 4).await;
+        request_drain(&world, 4, true).await.unwrap();
+        world
+            .network
+            .partition(&[1, 2].map(NodeId), &[3, 4].map(NodeId));
+        sleep(SETTLE).await;
+        let replace = async || {
+            let (progress, _) = tokio::sync::mpsc::channel(1);
+            world.nodes[0].replace_node(NodeId(3), None, progress).await
+        };
+        let epoch = world.nodes[0].catalog().epoch();
+        let refused = replace().await;
+        assert!(
+            matches!(refused, Err(ReplaceError::Unsuitable(_))),
+            "{refused:?}"
+        );
+        assert_eq!(world.nodes[0].catalog().epoch(), epoch);
+        world.network.heal();
+        world.isolate(2);
+        assert_eq!(replace().await, Ok(NodeId(4)));
+        world.put(0, "default", "key", "value").await;
+    });
+}
+
+#[test]
+fn stopped_drained_node_is_not_reported_as_unreachable() {
+    run_simulated(async {
+        let world = start(423, 4).await;
+        drain(&world, 4).await;
+        // The recorder is thread-local; the whole cluster runs on this thread.
+        let recorder = recorder().unwrap();
+        let _recorder_guard = metrics::set_default_local_recorder(&recorder);
+        let series = |value| format!("quorate_peer_reachable{{peer=\"4\"}} {value}");
+        sleep(SETTLE).await;
+        assert!(recorder.handle().render().contains(&series("1")));
+        world.isolate(3);
+        sleep(SETTLE).await;
+        assert!(recorder.handle().render().contains(&series("NaN")));
+    });
 }

@@ -13,6 +13,7 @@ use quorate_proto::internal::CatalogNode;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_raft::{Environment, RaftNode, RaftNodeOptions, seed_thread};
 use quorate_server::start_gateway;
+use quorate_simulate::seeded_runtime;
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_storage::engine::{Engine, EngineOptions};
 use quorate_storage::log::{LogIdentity, LogOptions, NodeLog};
@@ -33,17 +34,20 @@ pub struct TestCluster {
     pub disks: Vec<SimDisk>,
 }
 
+/// Runs a test in simulated time, with the same task schedule on every run.
+///
+/// `#[tokio::test(start_paused = true)]` is not enough: tokio would seed `select!` and the order in which
+/// it wakes the receivers of a `watch` channel at random.
+pub fn run_simulated(test: impl Future<Output = ()>) {
+    seeded_runtime(0).block_on(test);
+}
+
 /// Runs a test on a cluster, in simulated time.
 pub fn with_cluster<Test>(seed: u64, test: impl FnOnce(TestCluster) -> Test)
 where
     Test: Future<Output = ()>,
 {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .start_paused(true)
-        .build()
-        .unwrap();
-    runtime.block_on(async { test(TestCluster::start(seed, Limits::default()).await).await });
+    run_simulated(async { test(TestCluster::start(seed, Limits::default()).await).await });
 }
 
 impl TestCluster {
