@@ -12,7 +12,9 @@ def free_ports(count: int) -> list[int]:
         claim = socket.socket(type=socket.SOCK_DGRAM)
         try:
             claim.bind(("127.0.0.1", port))
-            socket.create_server(("127.0.0.1", port)).close()
+            with socket.socket() as probe:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                probe.bind(("127.0.0.1", port))
         except OSError:
             claim.close()
             continue

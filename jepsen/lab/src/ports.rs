@@ -8,8 +8,10 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::{Mutex, PoisonError};
+
+use tokio::net::TcpSocket;
 
 const PORT_FIRST: u16 = 12_000;
 const PORT_END: u16 = 32_000;
@@ -77,15 +79,36 @@ pub fn free_addresses(count: usize) -> io::Result<Vec<SocketAddr>> {
 /// Claims a port before probing it, because probing another process's port could make its `bind` fail.
 fn claim(port: u16) -> io::Result<UdpSocket> {
     let claim = UdpSocket::bind((Ipv4Addr::LOCALHOST, port))?;
-    TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
+    probe(port)?;
     Ok(claim)
+}
+
+/// Binds a TCP port without listening on it. Fails if the port is in use.
+///
+/// A child process that another thread is spawning holds a copy of every socket until it calls `exec`. A copy
+/// of a listener would keep the port in use after we have closed ours.
+fn probe(port: u16) -> io::Result<TcpSocket> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind((Ipv4Addr::LOCALHOST, port).into())?;
+    Ok(socket)
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use std::net::TcpListener;
+
     use super::*;
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn probe_inherited_by_a_child_does_not_block_the_port() {
+        let address = free_addresses(1).unwrap()[0];
+        let _inherited = probe(address.port()).unwrap();
+        TcpListener::bind(address).unwrap();
+    }
 
     #[test]
     fn claimed_ports_are_not_reallocated() {

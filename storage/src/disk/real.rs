@@ -106,7 +106,7 @@ impl Disk for RealDisk {
             .mode(FILE_MODE)
             .open(dir.join(LOCK_FILE))?;
         match file.try_lock() {
-            Ok(()) => Ok(Box::new(RealLock { _file: file })),
+            Ok(()) => Ok(Box::new(RealLock { file })),
             Err(TryLockError::WouldBlock) => Err(io::Error::from(io::ErrorKind::WouldBlock)),
             Err(TryLockError::Error(error)) => Err(error),
         }
@@ -137,10 +137,19 @@ impl Disk for RealDisk {
 /// The lock belongs to the open file, and the OS releases it when the last handle is closed.
 #[derive(Debug)]
 struct RealLock {
-    _file: File,
+    file: File,
 }
 
 impl DirLock for RealLock {}
+
+impl Drop for RealLock {
+    /// Unlocks explicitly: a child process that is being spawned holds a copy of the handle until it calls
+    /// `exec`.
+    fn drop(&mut self) {
+        // Closing the file releases the lock too.
+        let _ = self.file.unlock();
+    }
+}
 
 #[derive(Debug)]
 struct RealFile {
@@ -225,6 +234,17 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn handle_inherited_by_a_child_does_not_keep_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let inherited = File::create(dir.path().join(LOCK_FILE)).unwrap();
+        let file = inherited.try_clone().unwrap();
+        file.try_lock().unwrap();
+        assert!(RealDisk.lock_dir(dir.path()).is_err());
+        drop(RealLock { file });
+        RealDisk.lock_dir(dir.path()).unwrap();
+    }
 
     /// A named pipe stands in for a slow disk: opening it blocks until another task opens the other
     /// end.

@@ -364,12 +364,12 @@ mod tests {
         accepted.read_exact(&mut received).await.unwrap();
         assert!(begin.elapsed() >= SHORT);
         assert!(received.is_sorted(), "{received:?}");
-        assert!(proxies.strained().await.unwrap() > 0);
+        let delayed = proxies.strained().await.unwrap();
+        assert!(delayed > 0);
         // The other direction is unaffected.
-        let begin = Instant::now();
         accepted.write_all(b"c").await.unwrap();
         dialled.read_exact(&mut [0]).await.unwrap();
-        assert!(begin.elapsed() < SHORT);
+        assert_eq!(proxies.strained().await.unwrap(), delayed);
     }
 
     #[tokio::test]
