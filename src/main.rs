@@ -2,9 +2,8 @@
 
 use std::process::ExitCode;
 
-/// Every request allocates; mimalloc keeps allocation latency low and steady.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+// Links the global allocator.
+use quorate_allocator as _;
 
 fn main() -> ExitCode {
     quorate::cli::main()

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::repository::{lines_of, manifest, manifest_paths, relative, report, rust_files};
 
 /// The workspace crates that each crate may depend on, except in tests.
-const MAY_DEPEND_ON: [(&str, &[&str]); 20] = [
+const MAY_DEPEND_ON: [(&str, &[&str]); 21] = [
     ("quorate-types", &[]),
+    ("quorate-allocator", &[]),
     ("quorate-documents", &[]),
     ("quorate-proto", &["quorate-types"]),
     ("quorate-storage", &["quorate-types"]),
@@ -134,6 +135,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 20] = [
     (
         "quorate",
         &[
+            "quorate-allocator",
             "quorate-types",
             "quorate-documents",
             "quorate-proto",
