@@ -11,9 +11,10 @@ use quorate_types::query::{Index, IndexPlace};
 use quorate_types::{Author, KeyInterval};
 
 use super::index::StoredIndex;
+use super::sort_key::SortKey;
 use super::{Change, Version};
 
-/// A generous estimate of the overhead per key: tree node, handles and allocations.
+/// Estimated overhead per key: tree node, handles and allocations.
 const ROW_OVERHEAD_BYTES: usize = 160;
 /// Estimated overhead per version.
 const SLOT_OVERHEAD_BYTES: usize = 96;
@@ -121,7 +122,7 @@ impl Slots {
 /// Sorted versions of many keys.
 #[derive(Debug, Default)]
 pub(super) struct MemTable {
-    rows: BTreeMap<Bytes, Slots>,
+    rows: BTreeMap<SortKey, Slots>,
     /// For each index that existed at the table's first write, the entries of every version the
     /// table has held.
     indexed: Vec<(Index, BTreeSet<IndexPlace>)>,
@@ -145,7 +146,7 @@ impl MemTable {
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&Slots> {
-        self.rows.get(key)
+        self.rows.get(&SortKey::for_lookup(key))
     }
 
     /// Sets up an empty table to maintain entries for the indexes that may cover its keys.
@@ -177,7 +178,7 @@ impl MemTable {
     /// Computes the entries for an index from all versions in the table.
     pub(super) fn build_index_entries(&self, index: &Index) -> BTreeSet<IndexPlace> {
         let mut entries = BTreeSet::new();
-        for (key, slots) in &self.rows {
+        for (key, slots) in self.iter() {
             for term in slots
                 .as_slice()
                 .iter()
@@ -233,14 +234,14 @@ impl MemTable {
             }
         }
         // Most writes update a key that is already present, which needs no copy of the key.
-        if let Some(row) = self.rows.get_mut(key.as_ref()) {
+        if let Some(row) = self.rows.get_mut(&SortKey::for_lookup(&key)) {
             let grown = row.push(slot, floor);
             self.bytes = self.bytes.saturating_add_signed(grown);
             return;
         }
         let key = detach(key);
         self.bytes += ROW_OVERHEAD_BYTES + key.len() + slot.bytes();
-        self.rows.insert(key, Slots::One(slot));
+        self.rows.insert(SortKey::new(key), Slots::One(slot));
     }
 
     /// Keys from `start` up to, not including, `end` (None: no end).
@@ -251,14 +252,16 @@ impl MemTable {
     ) -> impl DoubleEndedIterator<Item = (&'a Bytes, &'a Slots)> + use<'a> {
         let end = match end {
             // BTreeMap panics on a range that ends before it starts.
-            Some(end) => Bound::Excluded(end.max(start)),
+            Some(end) => Bound::Excluded(SortKey::for_lookup(end.max(start))),
             None => Bound::Unbounded,
         };
-        self.rows.range::<[u8], _>((Bound::Included(start), end))
+        let start = Bound::Included(SortKey::for_lookup(start));
+        let rows = self.rows.range((start, end));
+        rows.map(|(key, slots)| (key.bytes(), slots))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Bytes, &Slots)> {
-        self.rows.iter()
+        self.rows.iter().map(|(key, slots)| (key.bytes(), slots))
     }
 
     pub(super) fn len(&self) -> usize {

@@ -33,6 +33,7 @@ mod pages;
 mod range;
 mod record;
 mod scan;
+mod sort_key;
 mod split;
 mod split_point;
 mod store;
