@@ -40,7 +40,7 @@ use crate::error::EventualError;
 use crate::node::{EventualNode, Inner};
 use crate::quorum::{Acks, Holders, Reachability, Targets};
 use crate::replica::log_entry::Step;
-use crate::replica::{LocalWrite, Replica, WriteMetadata};
+use crate::replica::{LocalWrite, PendingFlush, Replica, WriteMetadata};
 
 /// If a level still lacks copies after this time plus the round trip to the farthest primary, the write is
 /// also sent to stand-ins.
@@ -208,6 +208,8 @@ impl EventualNode {
         if memory || may_fold {
             // A clean shutdown syncs only what is queued in the WAL, and readers can already see the write.
             replica.flush_appends();
+        } else {
+            written.flush.after_other_writes().await;
         }
         let pending_sync = if memory || is_planted(Bug::AcknowledgeBeforeSync) {
             None
@@ -498,6 +500,7 @@ fn reapply_write(
         deltas,
         folds: false,
         state,
+        flush: PendingFlush::default(),
         synced,
     };
     Ok(AppliedWrite {

@@ -47,6 +47,7 @@ mod trim_pause;
 mod visible;
 
 use self::append_buffer::AppendBuffer;
+pub(crate) use self::append_buffer::PendingFlush;
 use self::dot_counter::DotCounter;
 pub(crate) use self::inheritance::InheritedState;
 pub(crate) use self::open::OpenParams;
@@ -125,6 +126,8 @@ pub(crate) struct LocalWrite {
     pub(crate) folds: bool,
     /// The key's state after the write.
     pub(crate) state: KeyState,
+    /// Must be dropped before waiting for `synced`.
+    pub(crate) flush: PendingFlush,
     pub(crate) synced: SyncHandle,
 }
 
@@ -694,8 +697,8 @@ impl Replica {
         };
         let (done, synced) = SyncHandle::pair();
         self.write_step(state, &step, changes, &mut entries);
-        self.appends.append_deferred(entries, done);
         Ok(LocalWrite {
+            flush: self.appends.append_deferred(entries, done),
             dot: self.first_dot(&deltas, state),
             dots: deltas.iter().map(|delta| delta.dot).collect(),
             deltas: encoded,
@@ -743,6 +746,7 @@ impl Replica {
             deltas: encoded.into_iter().map(|(_, delta)| delta).collect(),
             folds,
             state: hinted_state,
+            flush: PendingFlush::default(),
             synced,
         })
     }

@@ -29,6 +29,9 @@ const PIPELINE_AFTER: Duration = Duration::from_millis(10);
 /// How long a write waits for others to batch with, if its client needs no remote acknowledgement. Each
 /// message costs the receiver a sync.
 const BATCH_DELAY: Duration = Duration::from_millis(1);
+/// The same, after a message with at least [`BUSY_STORES_MIN`] writes.
+const BUSY_BATCH_DELAY: Duration = Duration::from_millis(5);
+const BUSY_STORES_MIN: usize = 8;
 /// Most writes in one message. The receiver holds the replica's lock while it applies them.
 const BATCH_STORES_MAX: usize = 128;
 /// Target size of one message; the write that crosses it is the last.
@@ -77,6 +80,22 @@ impl Lane {
         self.waiting.len() < WAITING_STORES_MAX && self.bytes < WAITING_BYTES_MAX
     }
 
+    fn has_full_batch(&self) -> bool {
+        self.waiting.len() >= BATCH_STORES_MAX || self.bytes >= BATCH_BYTES_MAX
+    }
+
+    /// Marks the calling sender as delayed if its next batch may wait for more writes, and returns whether it
+    /// did. A write that a client waits for then gets another sender.
+    fn try_delay_sender(&mut self) -> bool {
+        let may_wait = self.pending_sender.is_none()
+            && !self.has_full_batch()
+            && self.waiting.iter().all(|queued| !queued.write.is_awaited);
+        if may_wait {
+            self.pending_sender = Some(SendTiming::Delayed);
+        }
+        may_wait
+    }
+
     /// Registers another sender if one is needed, and returns whether it did.
     fn try_add_sender(&mut self, timing: SendTiming) -> bool {
         let has_pending_sender =
@@ -84,12 +103,12 @@ impl Lane {
         if has_pending_sender {
             return false;
         }
-        let is_full = self.waiting.len() >= BATCH_STORES_MAX || self.bytes >= BATCH_BYTES_MAX;
         let is_slow = self
             .sent
             .is_some_and(|sent| sent.elapsed() >= PIPELINE_AFTER);
-        let may_send =
-            self.senders == usize::from(self.pending_sender.is_some()) || is_full || is_slow;
+        let may_send = self.senders == usize::from(self.pending_sender.is_some())
+            || self.has_full_batch()
+            || is_slow;
         let should_spawn = may_send && self.senders < MESSAGES_IN_FLIGHT_MAX;
         if should_spawn {
             self.senders += 1;
@@ -119,6 +138,12 @@ impl Lane {
 pub(crate) struct Lanes(Mutex<HashMap<LaneKey, Lane>>);
 
 impl Lanes {
+    /// See [`Lane::try_delay_sender`].
+    fn try_delay_sender(&self, lane_key: LaneKey) -> bool {
+        let mut lanes = self.0.lock();
+        lanes.get_mut(&lane_key).is_some_and(Lane::try_delay_sender)
+    }
+
     /// Takes the next batch. If it is empty, the sender must stop.
     fn next(&self, lane_key: LaneKey) -> Vec<QueuedWrite> {
         let mut lanes = self.0.lock();
@@ -179,6 +204,8 @@ impl Inner {
             if batch.is_empty() {
                 return;
             }
+            let is_busy = batch.len() >= BUSY_STORES_MIN
+                && batch.iter().all(|queued| !queued.write.is_awaited);
             let now = Instant::now();
             let late = |waiting: &QueuedWrite| now.duration_since(waiting.since) >= STORE_TIMEOUT;
             let timed_out: Vec<_> = batch.extract_if(.., |waiting| late(waiting)).collect();
@@ -190,6 +217,9 @@ impl Inner {
                 self.replication_stats
                     .record_finished(lane_key.to, queued, result.is_ok());
                 self.report_results(lane_key, batch, &result).await;
+            }
+            if is_busy && self.lanes.try_delay_sender(lane_key) {
+                tokio::time::sleep(BUSY_BATCH_DELAY).await;
             }
         }
     }

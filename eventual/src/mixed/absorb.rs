@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,6 +24,10 @@ use crate::replica::{Replica, TrimAction};
 
 /// Pause between absorption rounds.
 const ABSORB_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause after a round in which a range absorbed at least [`BUSY_KEYS_MIN`] keys. Its next round should fit
+/// in one entry: without the round's base, the log must store a context for each key.
+const BUSY_ABSORB_INTERVAL: Duration = Duration::from_millis(25);
+const BUSY_KEYS_MIN: usize = 256;
 /// Timeout for committing one entry.
 const ABSORB_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most consecutive entries of one range before it yields to others.
@@ -40,8 +45,9 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
     let weak = Arc::downgrade(inner);
     let task = tokio::spawn(async move {
         let (mut reported, mut trimmed) = (BTreeSet::new(), Instant::now());
+        let mut pause = ABSORB_INTERVAL;
         loop {
-            tokio::time::sleep(ABSORB_INTERVAL).await;
+            tokio::time::sleep(pause).await;
             let Some(inner) = weak.upgrade() else { return };
             let mut replicas = inner.active_replicas();
             replicas.retain(|replica| replica.has_log());
@@ -52,14 +58,21 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
             if may_start_pass {
                 trimmed = Instant::now();
             }
-            let inner = &inner;
+            let (inner, keys_max) = (&inner, &AtomicUsize::new(0));
             stream::iter(replicas)
                 .for_each_concurrent(CONCURRENT_RANGES_MAX, |replica| async move {
                     let absorbed = inner.absorb(&replica).await;
+                    keys_max.fetch_max(*absorbed.as_ref().unwrap_or(&0), Ordering::Relaxed);
                     inner.record_task(Task::Absorption, replica.range, &absorbed);
                     inner.trim(&replica, may_start_pass).await;
                 })
                 .await;
+            let is_busy = keys_max.load(Ordering::Relaxed) >= BUSY_KEYS_MIN;
+            pause = if is_busy {
+                BUSY_ABSORB_INTERVAL
+            } else {
+                ABSORB_INTERVAL
+            };
         }
     });
     task.abort_handle()
@@ -103,9 +116,9 @@ struct PendingKeys {
 }
 
 impl Inner {
-    /// Absorbs what has changed in a range that this node leads. Keys that failed are tried again
-    /// by the next call.
-    async fn absorb(&self, replica: &Replica) -> Result<(), EventualError> {
+    /// Absorbs what has changed in a range that this node leads, and returns the number of keys. Keys that
+    /// failed are tried again by the next call.
+    async fn absorb(&self, replica: &Replica) -> Result<usize, EventualError> {
         let mut reserved = PendingKeys::default();
         let absorbed = self.absorb_unreserved(replica, &mut reserved).await;
         if !reserved.items.is_empty() {
@@ -120,7 +133,8 @@ impl Inner {
         &self,
         replica: &Replica,
         reserved: &mut PendingKeys,
-    ) -> Result<(), EventualError> {
+    ) -> Result<usize, EventualError> {
+        let mut absorbed = 0;
         for _ in 0..ENTRIES_PER_ROUND {
             if self.committed_state.leader(replica.range) != Some(self.node) {
                 break;
@@ -162,11 +176,12 @@ impl Inner {
             }
             let keys = small.items.len() + large.items.len();
             metrics::counter!("quorate_absorbed_keys_total").increment(keys as u64);
+            absorbed += keys;
             if next.is_last {
                 break;
             }
         }
-        Ok(())
+        Ok(absorbed)
     }
 
     /// Commits the small keys in one entry, then the large ones. The last entry carries the base.

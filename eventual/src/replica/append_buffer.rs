@@ -4,7 +4,7 @@
 //! Every append of a replica goes through its buffer, so entries stay in order, and a barrier also covers
 //! the buffered entries.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use quorate_storage::log::{Done, GroupLog, LogEntry};
@@ -27,6 +27,30 @@ pub(super) struct AppendBuffer {
     buffered: Mutex<BufferedWrites>,
 }
 
+/// Flushes a buffer when it is dropped, so also if its write is cancelled. The default does nothing.
+#[derive(Default)]
+#[must_use = "dropping it at once prevents batching"]
+pub(crate) struct PendingFlush(Weak<AppendBuffer>);
+
+impl PendingFlush {
+    /// Flushes after the runnable tasks have added their writes. Uses no timer, so a single write is not
+    /// delayed. A spawned task would not do: an idle thread would run it before the next write is added.
+    pub(crate) async fn after_other_writes(self) {
+        if self.0.strong_count() > 0 {
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+impl Drop for PendingFlush {
+    fn drop(&mut self) {
+        // It must not write to a removed replica's log.
+        if let Some(buffer) = self.0.upgrade() {
+            buffer.flush();
+        }
+    }
+}
+
 impl AppendBuffer {
     pub(super) fn new(log: GroupLog) -> Arc<AppendBuffer> {
         let buffered = Mutex::default();
@@ -40,9 +64,12 @@ impl AppendBuffer {
         self.log.append(entries, done);
     }
 
-    /// Like `append`, but lets the current task add more writes until it yields. Uses no timer, so a single
-    /// write is not delayed.
-    pub(super) fn append_deferred(self: &Arc<Self>, entries: Vec<LogEntry>, done: Done) {
+    /// Like `append`, but the entries may stay in the buffer until the result is dropped.
+    pub(super) fn append_deferred(
+        self: &Arc<Self>,
+        entries: Vec<LogEntry>,
+        done: Done,
+    ) -> PendingFlush {
         let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
         let mut buffered = self.buffered.lock();
         buffered.bytes += bytes;
@@ -50,16 +77,9 @@ impl AppendBuffer {
         buffered.callbacks.push(done);
         if buffered.callbacks.len() >= BUFFERED_WRITES_MAX || buffered.bytes >= BUFFERED_BYTES_MAX {
             self.flush_locked(&mut buffered);
-        } else if buffered.callbacks.len() == 1 {
-            drop(buffered);
-            // A task, because the request may be cancelled. It must not write to a removed replica's log.
-            let buffer = Arc::downgrade(self);
-            tokio::spawn(async move {
-                if let Some(buffer) = buffer.upgrade() {
-                    buffer.flush();
-                }
-            });
+            return PendingFlush::default();
         }
+        PendingFlush(Arc::downgrade(self))
     }
 
     /// Queues the buffered entries in the WAL.

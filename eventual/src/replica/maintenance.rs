@@ -67,6 +67,10 @@ impl Replica {
         deadline: Timestamp,
         whole_counters: bool,
     ) -> Result<bool, EventualError> {
+        // The log of a `mixed` range removes its expired values.
+        if self.has_log() {
+            return Ok(false);
+        }
         let rows = self.expired(deadline)?;
         let keys: Vec<Bytes> = rows.iter().map(RowKeys::key_of_expiry).collect();
         if keys.is_empty() {

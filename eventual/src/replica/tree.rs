@@ -42,21 +42,12 @@ struct Branch {
 }
 
 /// The hash tree of one replica of a range.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct HashTree {
     root: Sum,
+    /// Empty until the first change.
     branches: Vec<Branch>,
     keys: u64,
-}
-
-impl Default for HashTree {
-    fn default() -> Self {
-        HashTree {
-            root: 0,
-            branches: vec![Branch::default(); FANOUT],
-            keys: 0,
-        }
-    }
 }
 
 impl HashTree {
@@ -68,6 +59,7 @@ impl HashTree {
         self.keys = self.keys + u64::from(new.is_some()) - u64::from(old.is_some());
         let change = new.unwrap_or(0).wrapping_sub(old.unwrap_or(0));
         let leaf = usize::from(leaf_of(key));
+        self.branches.resize_with(FANOUT, Branch::default);
         let branch = &mut self.branches[leaf / FANOUT];
         let leaves = branch.leaves.get_or_insert_with(|| Box::new([0; FANOUT]));
         leaves[leaf % FANOUT] = leaves[leaf % FANOUT].wrapping_add(change);
@@ -87,7 +79,12 @@ impl HashTree {
 
     /// The sums of all branches.
     pub fn branches(&self) -> Vec<Sum> {
-        self.branches.iter().map(|branch| branch.sum).collect()
+        let sum = |branch| {
+            self.branches
+                .get(branch)
+                .map_or(0, |branch: &Branch| branch.sum)
+        };
+        (0..FANOUT).map(sum).collect()
     }
 
     /// The sums of a branch's leaves; zeros where there is no such branch.
