@@ -2,6 +2,8 @@
 //! ladders. `quorate_types::causal::CommittedState` has the CRDT merge logic; this module connects it to the
 //! range's table.
 
+use std::collections::HashSet;
+
 use bytes::Bytes;
 use quorate_proto::internal::{Absorb, Tentative, expire};
 use quorate_storage::engine::{EngineError, Version};
@@ -130,20 +132,33 @@ impl Machine {
         absorb: Absorb,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
-        let mut all_decoded = true;
-        for item in absorb.items {
-            let Ok(view) = KeyState::decode(&item.state) else {
-                all_decoded = false;
-                continue;
-            };
+        let items = absorb.items.iter();
+        let views: Vec<_> = items
+            .clone()
+            .map(|item| KeyState::decode(&item.state).ok())
+            .collect();
+        let base = Dots::from_bytes(&absorb.base).ok();
+        let base = base.filter(|_| views.iter().all(Option::is_some));
+        // The parts of a large key are joined in turn, and each needs the dots of the previous ones.
+        let are_keys_distinct =
+            || items.map(|item| &item.key).collect::<HashSet<_>>().len() == views.len();
+        let next_base = match &base {
+            Some(base) if are_keys_distinct() => Clock::from_dots(base.gapless()),
+            Some(_) | None => Clock::default(),
+        };
+        for (item, view) in absorb.items.into_iter().zip(views) {
+            let Some(view) = view else { continue };
             let live = live_values(&item.key, store.get(&item.key)?)?;
             let before: Vec<Dot> = live.iter().map(|(dot, _)| *dot).collect();
-            if let Some(live) = self.causal.join(revision, &item.key, live, &view) {
+            let joined = self
+                .causal
+                .join_before_merge(revision, &item.key, live, &view, &next_base);
+            if let Some(live) = joined {
                 store.set_author(author_of_new_values(&before, &live));
                 self.write_live_values(revision, item.key, &live, store)?;
             }
         }
-        if let (true, Ok(base)) = (all_decoded, Dots::from_bytes(&absorb.base)) {
+        if let Some(base) = base {
             self.causal.merge(revision, &base);
         }
         Ok(ApplyOutcome::Written {

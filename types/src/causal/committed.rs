@@ -257,6 +257,20 @@ impl CommittedState {
         live: Vec<(Dot, Value)>,
         view: &KeyState,
     ) -> Option<Vec<(Dot, Value)>> {
+        self.join_before_merge(at, key, live, view, &Clock::default())
+    }
+
+    /// Like [`CommittedState::join`], but does not store dots that `next_base` covers: storing and settling
+    /// them costs more than the join. The caller must [merge](CommittedState::merge) that base before the key
+    /// is read or changed again.
+    pub fn join_before_merge(
+        &mut self,
+        at: LogPosition,
+        key: &Bytes,
+        live: Vec<(Dot, Value)>,
+        view: &KeyState,
+        next_base: &Clock,
+    ) -> Option<Vec<(Dot, Value)>> {
         let values = view.live().map(|(dot, value)| {
             let timestamp = value.timestamp.min(Timestamp(at.0));
             let value = Value {
@@ -267,7 +281,14 @@ impl CommittedState {
         });
         let view = KeyState::new(values, cap_context(view.context(), at));
         self.apply_join(at, key, live, |clock, record| {
-            join_key(clock, record, &view)
+            let mut outcome = join_key(clock, record, &view);
+            // Only if none remain: partly settled dots could be encoded differently than by `join`.
+            if let Some(record) = &mut outcome.record
+                && record.beyond.is_covered_by_base(next_base)
+            {
+                record.beyond = Dots::new();
+            }
+            outcome
         })
     }
 
@@ -399,4 +420,40 @@ fn cap_context(seen: &Dots, at: LogPosition) -> Dots {
         };
     }
     kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The base may cover none, some or all of the dots that the keys' contexts add.
+    #[test]
+    fn joining_before_a_merge_gives_the_same_state() {
+        let actor = Actor { disk: 1, start: 1 };
+        let up_to = |last| (1..=last).map(|counter| Dot::new(actor, counter));
+        let value = Value {
+            payload: "v".into(),
+            timestamp: Timestamp(1),
+            expiry: None,
+            author: Author::NONE,
+        };
+        let at = Revision(100);
+        for last in 0..9 {
+            let base: Dots = up_to(last).collect();
+            let [mut plain, mut skipping] = [(); 2].map(|()| CommittedState::default());
+            for (key, counter) in [("a", 3), ("b", 1), ("c", 6)] {
+                let live = [(Dot::new(actor, counter), value.clone())];
+                let view = KeyState::new(live, up_to(counter + 1).collect());
+                let (key, next_base) = (key.into(), Clock::from_dots(base.clone()));
+                assert_eq!(
+                    plain.join(at, &key, Vec::new(), &view),
+                    skipping.join_before_merge(at, &key, Vec::new(), &view, &next_base)
+                );
+            }
+            assert_eq!(skipping.beyond_keys() == 0, last >= 7);
+            plain.merge(at, &base);
+            skipping.merge(at, &base);
+            assert_eq!(plain, skipping, "base up to {last}");
+        }
+    }
 }

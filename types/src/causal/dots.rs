@@ -280,6 +280,14 @@ impl Dots {
         changed
     }
 
+    /// Whether [`Dots::settle`] with this clock would remove all dots.
+    pub(super) fn is_covered_by_base(&self, clock: &Clock) -> bool {
+        let mut closed = self.closed();
+        let mut actors = self.actors();
+        closed.all(|(disk, incarnation)| incarnation <= clock.dots().closed_below(disk))
+            && actors.all(|(actor, counters)| counters.top() <= clock.base_of(actor))
+    }
+
     /// Writes the number of disks. Per disk: its identity, its lowest open incarnation, and the number of
     /// actors. Per actor: the distance from the lowest incarnation that could come next, and the counters.
     pub(super) fn encode(&self, writer: &mut Writer) {

@@ -77,9 +77,12 @@ impl<K: Ord + Clone> UnsettledKeys<K> {
 
 /// The base of each actor at which a record must be settled. The record's closed incarnations are settled
 /// once the clock has closed them too, which makes the base of the last one `u64::MAX`.
+///
+/// Log dots have no threshold: an overlay's clock never covers them, and a log's clock always does.
 fn thresholds(beyond: &Dots) -> impl Iterator<Item = (Actor, u64)> {
     let open = beyond
         .actors()
+        .filter(|(actor, _)| *actor != Actor::LOG)
         .filter_map(|(actor, counters)| Some((actor, counters.settles_at()?)));
     let closed = beyond.closed().filter_map(|(disk, incarnation)| {
         let incarnation = incarnation.checked_sub(1)?;
