@@ -60,15 +60,6 @@ pub struct Upkeep {
     pub geography: Option<v1::Geography>,
 }
 
-/// Wire form of `splitting`. The default is sent as empty, because older servers do not know the
-/// field.
-fn splitting_to_wire(splitting: Splitting) -> String {
-    match splitting {
-        Splitting::ByHand => String::new(),
-        Splitting::Auto | Splitting::Never => splitting.to_string(),
-    }
-}
-
 /// Fails if the geography was not stored: an older server ignores fields that it does not know.
 pub(crate) fn require_geography(keyspace: v1::Keyspace) -> Result<v1::Keyspace, ClientError> {
     if keyspace.geography.is_none() {
@@ -97,7 +88,7 @@ impl Admin {
         Self { client }
     }
 
-    /// Creates a keyspace.
+    /// Creates a keyspace. The cluster splits its ranges automatically if its options allow that.
     ///
     /// # Errors
     ///
@@ -107,7 +98,7 @@ impl Admin {
         name: &str,
         options: &KeyspaceOptions,
     ) -> Result<v1::Keyspace, ClientError> {
-        self.create_keyspace_splitting(name, options, Splitting::default())
+        self.create_keyspace_with_defaults(name, options, MaintenanceChange::default())
             .await
     }
 
@@ -140,14 +131,40 @@ impl Admin {
         options: &KeyspaceOptions,
         maintenance: Upkeep,
     ) -> Result<v1::Keyspace, ClientError> {
+        let maintenance = MaintenanceChange {
+            splitting: Some(maintenance.splitting),
+            together: Some(maintenance.together),
+            evict_above_bytes: Some(maintenance.evict_above_bytes),
+            geography: maintenance.geography,
+        };
+        self.create_keyspace_with_defaults(name, options, maintenance)
+            .await
+    }
+
+    /// Like [`Admin::create_keyspace_with`], but the cluster chooses each setting that is `None`.
+    ///
+    /// # Errors
+    ///
+    /// As [`Admin::create_keyspace_splitting`].
+    pub async fn create_keyspace_with_defaults(
+        &self,
+        name: &str,
+        options: &KeyspaceOptions,
+        maintenance: MaintenanceChange,
+    ) -> Result<v1::Keyspace, ClientError> {
         validate_keyspace_name(name)?;
         options.validate()?;
         let request = v1::CreateKeyspaceRequest {
             name: name.to_owned(),
             options: Some(to_wire(options)),
-            split: splitting_to_wire(maintenance.splitting),
-            together: Some(maintenance.together).filter(|separator| !separator.is_empty()),
-            evict_above_bytes: Some(maintenance.evict_above_bytes).filter(|bytes| *bytes > 0),
+            split: maintenance
+                .splitting
+                .map_or("", Splitting::as_str)
+                .to_owned(),
+            together: maintenance
+                .together
+                .filter(|separator| !separator.is_empty()),
+            evict_above_bytes: maintenance.evict_above_bytes.filter(|bytes| *bytes > 0),
             geography: maintenance.geography.clone(),
         };
         let response = self

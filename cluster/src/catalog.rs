@@ -18,6 +18,7 @@ pub mod regions;
 pub mod replacement;
 pub mod replica_ids;
 pub mod restores;
+pub mod split_policy;
 pub mod splits;
 pub mod version;
 
@@ -116,6 +117,8 @@ pub struct KeyspaceView {
     pub incarnation: u64,
     /// Whether its ranges are split automatically, manually or never.
     pub splitting: Splitting,
+    /// Whether `splitting` is `auto` although the keyspace's creator did not ask for that.
+    pub is_auto_by_default: bool,
     /// Keys that are equal up to this separator stay in one range. Empty if unset.
     pub colocation_separator: String,
     /// Its secondary indexes.
@@ -205,6 +208,7 @@ impl CatalogView {
         for keyspace in &wire.keyspaces {
             let options = keyspace.options.clone().unwrap_or_default();
             let options = from_wire(&options, KeyspaceOptions::default())?;
+            let (splitting, is_auto_by_default) = split_policy::stored_policy(keyspace);
             keyspaces.push(KeyspaceView {
                 indexes: indexes::index_views(keyspace, &options)?,
                 evict_above_bytes: keyspace.evict_above_bytes,
@@ -214,7 +218,8 @@ impl CatalogView {
                 name: keyspace.name.clone(),
                 options,
                 incarnation: keyspace.incarnation,
-                splitting: keyspace.split.parse().unwrap_or_default(),
+                splitting,
+                is_auto_by_default,
                 colocation_separator: keyspace.together.clone(),
                 restore: restores::restore_record(&wire, keyspace.id),
                 ranges: Vec::new(),
@@ -455,7 +460,9 @@ pub fn first_catalog(
         replication,
         ..KeyspaceOptions::default()
     };
-    with_keyspace(&base, KEYSPACE_DEFAULT, &options)
+    let mut first = with_keyspace(&base, KEYSPACE_DEFAULT, &options)?;
+    split_policy::set_default_policy(&mut first, KEYSPACE_DEFAULT, &options);
+    Ok(first)
 }
 
 /// The next catalog, with one more keyspace.

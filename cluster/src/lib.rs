@@ -17,5 +17,6 @@ pub mod transport;
 
 pub use catalog::{
     access, colocation, eviction, history_retention, indexes, keyspace_rules, links, merges,
-    meta_voters, moves, placement, regions, replacement, replica_ids, restores, splits, version,
+    meta_voters, moves, placement, regions, replacement, replica_ids, restores, split_policy,
+    splits, version,
 };

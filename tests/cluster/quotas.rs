@@ -32,6 +32,37 @@ async fn prefix_quota_is_enforced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quota_merges_a_split_keyspace_and_counts_all_its_keys() {
+    let cluster = Cluster::start(3).await;
+    cluster.expect_line(0, "upgrade finish").await;
+    cluster
+        .expect_line(0, "keyspace create strong --mode strong")
+        .await;
+    for (keyspace, quota) in [
+        ("default", "config quota set app --max-keys 3"),
+        ("strong", "keyspace alter strong --quota 3500"),
+    ] {
+        let run = async |code, line: &str| {
+            let line = format!("{line} --keyspace {keyspace}");
+            cluster.expect_line(code, &line).await
+        };
+        let value = "v".repeat(1_000);
+        for line in ["range split app/b", "range split app/c"] {
+            run(0, line).await;
+        }
+        for key in ["a", "b", "c"] {
+            run(0, &format!("put app/{key} {value}")).await;
+        }
+        run(0, quota).await;
+        // Replacing a value is allowed at the limit.
+        run(0, &format!("put app/a {value}")).await;
+        run(1, &format!("put app/d {value}")).await;
+        run(2, "range split app/b").await;
+        assert_eq!(run(0, "get app/c").await.text(), value);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prefix_quota_limits_configuration_history() {
     let cluster = Cluster::start(1).await;
     cluster.expect_line(0, "upgrade finish").await;

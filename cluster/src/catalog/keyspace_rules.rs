@@ -13,7 +13,8 @@ use crate::catalog::colocation::set_colocation;
 use crate::catalog::eviction::set_eviction;
 use crate::catalog::indexes::check_index;
 use crate::catalog::regions::{place_new_keyspace, set_geography};
-use crate::catalog::splits::{fixed_ranges_reason, has_quota, set_splitting};
+use crate::catalog::split_policy::{QUOTA_MERGE_RANGES_MAX, set_default_policy};
+use crate::catalog::splits::{fixed_ranges_reason, has_quota, set_splitting, unsupported_reason};
 use crate::catalog::{CatalogError, CatalogView, KeyspaceView, links, with_keyspace, with_options};
 
 /// The options that are not part of [`KeyspaceOptions`]. `None` keeps the current or default value.
@@ -40,6 +41,7 @@ pub fn with_keyspace_created(
     settings: Settings<'_>,
 ) -> Result<wire::Catalog, CatalogError> {
     let mut next = with_keyspace(base, name, options)?;
+    set_default_policy(&mut next, name, options);
     apply_and_check(&mut next, name, settings, &[])?;
     if settings.geography.is_some() {
         place_new_keyspace(&mut next, name)?;
@@ -89,23 +91,26 @@ fn apply_and_check(
 fn violations_in(catalog: &wire::Catalog, name: &str) -> Result<Vec<CatalogError>, CatalogError> {
     let view = CatalogView::new(catalog.clone())?;
     let missing = || CatalogError::KeyspaceMissing(name.to_owned());
-    view.keyspace(name).map(violations).ok_or_else(missing)
+    Ok(violations(&view, view.keyspace(name).ok_or_else(missing)?))
 }
 
 /// The rules that a keyspace breaks. Each includes the value that has no effect, so that setting
 /// another such value is a new violation.
-fn violations(keyspace: &KeyspaceView) -> Vec<CatalogError> {
+fn violations(view: &CatalogView, keyspace: &KeyspaceView) -> Vec<CatalogError> {
     let KeyspaceView { name, options, .. } = keyspace;
     let mut found = Vec::new();
     let mut add = |field, reason| found.push(CatalogError::Field { field, reason });
+    let problem = format!("ranges of keyspace `{name}` cannot be split");
+    if let Some(reason) = unsupported_reason(options)
+        && keyspace.splitting == Splitting::Auto
+        && !is_planted(Bug::AlterBreaksRestore)
+    {
+        add(
+            "split",
+            format!("{problem} automatically: {reason}; use --split by-hand"),
+        );
+    }
     if let Some(reason) = fixed_ranges_reason(options) {
-        let problem = format!("ranges of keyspace `{name}` cannot be split");
-        if keyspace.splitting == Splitting::Auto && !is_planted(Bug::AlterBreaksRestore) {
-            add(
-                "split",
-                format!("{problem} automatically: {reason}; use --split by-hand"),
-            );
-        }
         let separator = &keyspace.colocation_separator;
         if !separator.is_empty() {
             add(
@@ -116,10 +121,14 @@ fn violations(keyspace: &KeyspaceView) -> Vec<CatalogError> {
     }
     let is_split =
         options.partitioning == Partitioning::Ordered && keyspace.all_ranges().count() > 1;
-    if is_split && has_quota(options) {
+    if is_split && has_quota(options) && !view.is_merging_for_quota(keyspace) {
         add(
             "options",
-            format!("keyspace `{name}` has been split, and a quota requires a single range"),
+            format!(
+                "keyspace `{name}` has been split, and a quota requires a single range; first join its \
+                 ranges with `quorate range merge` (with --split auto, the cluster merges up to \
+                 {QUOTA_MERGE_RANGES_MAX} itself)"
+            ),
         );
     }
     if let (Mode::Eventual, Some(bytes)) = (options.mode, options.quota_bytes) {
@@ -242,14 +251,18 @@ mod tests {
                 accepted += u32::from(is_valid);
             }
         }
-        // With a log: nothing, split, together or a quota. Without one: nothing or eviction.
-        assert_eq!(accepted, 4 + 4 + 2);
+        // With a log: nothing, split, together, a quota, or split and a quota. Without one: nothing or eviction.
+        assert_eq!(accepted, 5 + 5 + 2);
     }
 
     #[test]
-    fn split_keyspace_cannot_get_a_quota() {
+    fn keyspace_that_is_split_by_hand_cannot_get_a_quota() {
         let strong = in_mode(Mode::Strong);
-        let base = create(&strong, Settings::default());
+        let by_hand = Settings {
+            splitting: Some(Splitting::ByHand),
+            ..Settings::default()
+        };
+        let base = create(&strong, by_hand);
         let at = encode_key(keyspace(&base).id, &strong.partitioning, b"m");
         let split = with_split(&base, RangeId(base.next_range - 1), &at).unwrap();
         let one_key = PrefixQuota {
@@ -325,8 +338,9 @@ mod tests {
             key_max_bytes: 2,
             ..with_quota(&in_mode(Mode::Strong), 9)
         };
-        let source = keyspace(&with_options(&source, NAME, &unchecked).unwrap());
-        assert_eq!(violations(&source).len(), 3);
+        let source = with_options(&source, NAME, &unchecked).unwrap();
+        assert_eq!(violations_in(&source, NAME).unwrap().len(), 2);
+        let source = keyspace(&source);
         let saved = v1::SavedKeyspace {
             origin: "backup".to_owned(),
             ..source.saved()

@@ -24,8 +24,8 @@ use quorate_proto::internal::{CatalogRange, FormerRange, RangeMerge};
 use quorate_types::{KeyInterval, Mode, NodeId, RangeId};
 
 use crate::catalog::splits::{
-    check_can_split_or_merge, check_no_pending_move, check_not_changing, refused,
-    truncate_ancestors,
+    check_can_split_or_merge, check_no_pending_move, check_not_changing, fixed_ranges_reason,
+    refused, truncate_ancestors, unsupported_reason,
 };
 use crate::catalog::version::{ClusterVersion, require_version};
 use crate::catalog::{CatalogError, CatalogView, RangeView, next_epoch};
@@ -50,7 +50,16 @@ pub fn with_merge(
     let missing = || refused("the keyspace does not exist");
     let existing = keyspaces.find(|existing| existing.id == keyspace);
     let existing = existing.ok_or_else(missing)?;
-    if check_can_split_or_merge(existing, "merged")?.mode == Mode::Mixed {
+    let view = CatalogView::new(base.clone())?;
+    let is_for_quota = view
+        .keyspace(&existing.name)
+        .is_some_and(|it| view.is_merging_for_quota(it));
+    let reason_against = if is_for_quota {
+        unsupported_reason
+    } else {
+        fixed_ranges_reason
+    };
+    if check_can_split_or_merge(existing, "merged", reason_against)?.mode == Mode::Mixed {
         require_version(base, MIXED_MERGES_VERSION, "merges of ranges in mode mixed")?;
     }
     let is_serving = |range: &&CatalogRange| range.keyspace == keyspace && range.parents.is_empty();

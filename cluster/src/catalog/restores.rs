@@ -77,6 +77,7 @@ impl KeyspaceView {
             options,
             incarnation,
             splitting,
+            is_auto_by_default: _,
             colocation_separator,
             indexes: _,
             evict_above_bytes,

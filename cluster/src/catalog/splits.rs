@@ -166,18 +166,19 @@ fn check_can_split(keyspace: &CatalogKeyspace) -> Result<KeyspaceOptions, Catalo
         );
         return Err(refused(reason));
     }
-    check_can_split_or_merge(keyspace, "split")
+    check_can_split_or_merge(keyspace, "split", fixed_ranges_reason)
 }
 
-/// Returns a keyspace's options, or rejects it if its ranges can be neither split nor merged.
+/// Returns a keyspace's options, or rejects it if `reason_against` gives a reason for them.
 /// `operation` names the requested operation in the error.
 pub(crate) fn check_can_split_or_merge(
     keyspace: &CatalogKeyspace,
     operation: &str,
+    reason_against: fn(&KeyspaceOptions) -> Option<&'static str>,
 ) -> Result<KeyspaceOptions, CatalogError> {
     let options = keyspace.options.clone().unwrap_or_default();
     let options = from_wire(&options, KeyspaceOptions::default())?;
-    match fixed_ranges_reason(&options) {
+    match reason_against(&options) {
         Some(reason) => Err(unsupported_error(keyspace, operation, reason)),
         None => Ok(options),
     }
@@ -185,14 +186,18 @@ pub(crate) fn check_can_split_or_merge(
 
 /// Why the ranges of a keyspace with these options can be neither split nor merged, if that is so.
 pub(crate) fn fixed_ranges_reason(options: &KeyspaceOptions) -> Option<&'static str> {
+    let quota = has_quota(options).then_some("it has a quota, which requires a single range");
+    unsupported_reason(options).or(quota)
+}
+
+/// Like [`fixed_ranges_reason`], but only for options that cannot be changed.
+pub(crate) fn unsupported_reason(options: &KeyspaceOptions) -> Option<&'static str> {
     if options.api == Api::Etcd {
         Some("it serves etcd clients, which need a single revision counter")
     } else if options.mode == Mode::Eventual {
         Some("it is in mode eventual")
     } else if options.partitioning != Partitioning::Ordered {
         Some("it is hash-partitioned into a fixed number of ranges")
-    } else if has_quota(options) {
-        Some("it has a quota, which requires a single range")
     } else {
         None
     }
@@ -214,7 +219,10 @@ pub fn set_splitting(
     name: &str,
     splitting: Splitting,
 ) -> Result<(), CatalogError> {
-    require_splits_version(next)?;
+    // Every version behaves as `by-hand`.
+    if splitting != Splitting::ByHand {
+        require_splits_version(next)?;
+    }
     let keyspace = next
         .keyspaces
         .iter_mut()
@@ -223,7 +231,7 @@ pub fn set_splitting(
     let keyspace = keyspace.ok_or_else(missing)?;
     keyspace.split = splitting.to_string();
     if is_planted(Bug::AlterBreaksRestore) && splitting == Splitting::Auto {
-        check_can_split_or_merge(keyspace, "split")?;
+        check_can_split_or_merge(keyspace, "split", fixed_ranges_reason)?;
     }
     Ok(())
 }

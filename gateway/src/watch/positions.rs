@@ -359,6 +359,7 @@ pub(super) mod tests {
             options: Default::default(),
             incarnation: 1,
             splitting: Default::default(),
+            is_auto_by_default: false,
             colocation_separator: String::new(),
             ranges,
             inactive_ranges: Vec::new(),

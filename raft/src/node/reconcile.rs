@@ -603,6 +603,7 @@ impl Inner {
                 self.split_busy_ranges(&view, &mut last_checks.load);
                 self.measure_requested_sizes();
                 self.merge_small_ranges(&view, &mut last_checks.merges);
+                self.merge_for_quotas(&view);
                 self.balance_leaders(&view, &mut last_checks.leaders);
                 self.finish_handoffs(&view).await;
                 self.start_moves(&view, &mut last_checks.moves, &mut last_checks.surveys)
@@ -656,12 +657,16 @@ impl Inner {
             .and_then(|w| w.parse().ok());
         let is_kept = view.retained_from(keyspace, self.clock.now()).is_some();
         let history = keyspace.options.history.as_micros().max(is_kept.into());
-        RangeOptions {
+        let mut options = RangeOptions {
             history: u64::try_from(history).unwrap_or(u64::MAX),
-            quota: range_quota(keyspace),
             window: window.unwrap_or(WINDOW_RESULTS_DEFAULT),
-            prefixes: range_prefix_limits(keyspace, view.cluster_version()),
+            ..RangeOptions::default()
+        };
+        if !view.is_merging_for_quota(keyspace) {
+            options.quota = range_quota(keyspace);
+            options.prefixes = range_prefix_limits(keyspace, view.cluster_version());
         }
+        options
     }
 
     /// Updates the options of ranges that this node leads to match their keyspaces. The change goes through

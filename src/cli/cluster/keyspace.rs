@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_client::{Client, KeyspaceChange, MaintenanceChange, Upkeep};
+use quorate_client::{Client, KeyspaceChange, MaintenanceChange};
 use quorate_gateway::geography_as_json;
 use quorate_proto::v1;
 use quorate_types::{
@@ -12,6 +12,7 @@ use quorate_types::{
 };
 use serde_json::{Value, json};
 
+use crate::cli::config::quota_merge::await_single_range;
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
@@ -100,7 +101,7 @@ struct LimitArgs {
     #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u32>)]
     value_max_bytes: Option<u32>,
     /// Range split policy: by-hand, auto (the cluster also splits large ranges) or never [new keyspaces:
-    /// by-hand]
+    /// auto, where possible]
     #[arg(long, value_name = "POLICY")]
     split: Option<Splitting>,
     /// Keep keys in one range if they are equal up to the first SEPARATOR; '' allows splits anywhere
@@ -166,6 +167,15 @@ impl LimitArgs {
         (geography != v1::Geography::default()).then_some(geography)
     }
 
+    fn maintenance(&self) -> MaintenanceChange {
+        MaintenanceChange {
+            splitting: self.split,
+            together: self.together.clone(),
+            evict_above_bytes: self.evict_above_bytes,
+            geography: self.geography(),
+        }
+    }
+
     fn change(&self) -> KeyspaceChange {
         KeyspaceChange {
             history: self.history,
@@ -204,13 +214,8 @@ pub(in crate::cli) async fn run(
                         .clamp(1, options.replication),
                 };
             }
-            let maintenance = Upkeep {
-                geography: args.limits.geography(),
-                splitting: args.limits.split.unwrap_or_default(),
-                together: args.limits.together.unwrap_or_default(),
-                evict_above_bytes: args.limits.evict_above_bytes.unwrap_or(0),
-            };
-            let created = admin.create_keyspace_with(&args.name, &options, maintenance);
+            let maintenance = args.limits.maintenance();
+            let created = admin.create_keyspace_with_defaults(&args.name, &options, maintenance);
             let created = created.await?;
             warn_of_unused_options(&mut output, &created, args.limits.history, args.conflict);
             print_one(&mut output, &created, "created")?;
@@ -242,21 +247,20 @@ pub(in crate::cli) async fn run(
 
 async fn alter(args: AlterArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let change = args.limits.change();
-    let maintenance = MaintenanceChange {
-        splitting: args.limits.split,
-        together: args.limits.together.clone(),
-        evict_above_bytes: args.limits.evict_above_bytes,
-        geography: args.limits.geography(),
-    };
+    let maintenance = args.limits.maintenance();
     if change == KeyspaceChange::default() && maintenance == MaintenanceChange::default() {
         let hint = "specify at least one of --history, --ttl, --key-max-bytes, --value-max-bytes, --quota, \
                     --split, --together, --evict-above, --survive, --leaders, --lease-reads";
         return Err(CliError::usage("nothing to change", hint));
     }
     let admin = client.admin();
-    let altered = admin
+    let sets_quota = change.quota_bytes.is_some_and(|bytes| bytes > 0);
+    let mut altered = admin
         .alter_keyspace_with(&args.name, change, maintenance)
         .await?;
+    if sets_quota {
+        altered = await_single_range(client, output, altered).await?;
+    }
     warn_of_unused_options(output, &altered, args.limits.history, None);
     print_one(output, &altered, "altered")
 }

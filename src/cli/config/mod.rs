@@ -9,6 +9,7 @@ pub(super) mod exec;
 pub(super) mod flag;
 mod preview;
 mod quota;
+pub(super) mod quota_merge;
 mod read;
 pub(super) mod render;
 mod rollout;

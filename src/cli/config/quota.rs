@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_client::{Client, KeyspaceChange};
-use quorate_proto::v1::PrefixUse;
+use quorate_proto::v1::{Keyspace, PrefixUse};
 use quorate_types::PrefixQuota;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -14,6 +14,7 @@ use super::super::error::CliError;
 use super::super::exit::Exit;
 use super::super::global::Session;
 use super::super::output::Output;
+use super::quota_merge::await_single_range;
 use super::schema::prefix_of;
 use crate::cli::output::table::table;
 
@@ -43,8 +44,9 @@ counts keys and current values, not old versions. Eventual writes are never reje
 counted once they are committed to the log. The prefix's configuration history is limited
 separately, to 16 times the quota plus 10,000 keys and 4 MiB.
 
-Quotas require an ordered keyspace in strong or mixed mode. Do not set one during an upgrade: a
-node without support for prefix quotas would apply writes differently.")]
+Quotas require an ordered keyspace in strong or mixed mode, with a single range. A keyspace with
+--split auto is merged first, and is not split while it has a quota. Do not set one during an
+upgrade: a node without support for prefix quotas would apply writes differently.")]
 pub(in crate::cli) struct SetArgs {
     /// Key prefix
     prefix: OsString,
@@ -94,14 +96,13 @@ async fn usages(client: &Client) -> Result<Vec<PrefixUse>, CliError> {
     Ok(ranges.into_iter().flat_map(|range| range.quotas).collect())
 }
 
-async fn change(client: &Client, prefix: &str, quota: PrefixQuota) -> Result<(), CliError> {
+async fn change(client: &Client, prefix: &str, quota: PrefixQuota) -> Result<Keyspace, CliError> {
     let change = KeyspaceChange {
         quotas: vec![(prefix.to_owned(), quota)],
         ..KeyspaceChange::default()
     };
     let admin = client.admin();
-    admin.alter_keyspace(client.keyspace_name(), change).await?;
-    Ok(())
+    Ok(admin.alter_keyspace(client.keyspace_name(), change).await?)
 }
 
 /// Waits until a quota is enforced or removed. Returns its usage if it is enforced.
@@ -134,7 +135,8 @@ async fn set(args: SetArgs, client: &Client, output: &mut Output) -> Result<(), 
         max_keys: args.max_keys.unwrap_or(0),
         max_bytes: args.max_bytes.unwrap_or(0),
     };
-    change(client, &prefix, quota).await?;
+    let keyspace = change(client, &prefix, quota).await?;
+    await_single_range(client, output, keyspace).await?;
     match wait_until_enforced(client, &prefix, Some(quota)).await? {
         Some(usage) => print(output, &[usage]),
         None => {

@@ -36,24 +36,12 @@ async fn keyspaces_are_counted_at_the_source_and_restored_with_their_options() {
     expect_stderr(
         &source,
         2,
-        "keyspace alter orders --quota 1GB",
-        "--split by-hand",
-    )
-    .await;
-    expect_stderr(
-        &source,
-        2,
         "keyspace alter seen --quota 1GB",
         "--evict-above",
     )
     .await;
     expect_stderr(&source, 0, "keyspace alter seen --history 1h", "no effect").await;
-    run(
-        &source,
-        0,
-        "keyspace alter orders --quota 1GB --split never",
-    )
-    .await;
+    run(&source, 0, "keyspace alter orders --quota 1GB").await;
     let saved = run(&source, 0, &format!("backup create {dir} -o json"))
         .await
         .json();

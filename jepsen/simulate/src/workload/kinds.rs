@@ -208,7 +208,7 @@ impl Workload {
         let has_ttl = matches!(self, Workload::Counters | Workload::Leases);
         v1::CreateKeyspaceRequest {
             name: self.keyspace().to_owned(),
-            split: if splits { "auto" } else { "" }.to_owned(),
+            split: if splits { "auto" } else { "by-hand" }.to_owned(),
             evict_above_bytes: (self == Workload::Cache).then_some(size_limits::CAPACITY_BYTES),
             options: Some(v1::KeyspaceOptions {
                 mode: self.mode().to_owned(),

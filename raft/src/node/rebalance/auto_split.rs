@@ -11,12 +11,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_cluster::catalog::CatalogView;
+use quorate_cluster::catalog::{CatalogView, KeyspaceView};
 use quorate_cluster::colocation::nearest_split_key;
 use quorate_cluster::splits::with_split;
 use quorate_proto::internal as wire;
 use quorate_storage::engine::SplitPoint;
-use quorate_types::{RangeId, Splitting};
+use quorate_types::RangeId;
 use tokio::time::Instant;
 
 use crate::group::Group;
@@ -52,12 +52,15 @@ impl Inner {
         }
         *next = Some(Instant::now() + CHECK_INTERVAL);
         let max = self.options.range_max_bytes;
-        let size_if_due = self.ranges_to_split(view).into_iter().filter_map(|group| {
-            let bytes = group
-                .size_estimate
-                .suspected(group.table().flushed_bytes(), max)?;
-            Some((bytes, group))
-        });
+        let size_if_due = self
+            .ranges_to_split(view, CatalogView::splits_by_size)
+            .into_iter()
+            .filter_map(|group| {
+                let bytes = group
+                    .size_estimate
+                    .suspected(group.table().flushed_bytes(), max)?;
+                Some((bytes, group))
+            });
         // Unmeasured ranges come first, the oldest among them.
         let Some((_, group)) = size_if_due.min_by_key(|(bytes, _)| Reverse(*bytes)) else {
             return;
@@ -74,13 +77,18 @@ impl Inner {
         });
     }
 
-    /// The ranges that this node leads and that are currently eligible for an automatic split.
-    pub(crate) fn ranges_to_split(&self, view: &CatalogView) -> Vec<Arc<Group>> {
+    /// The ranges that this node leads and that are currently eligible for an automatic split, in the
+    /// keyspaces for which `is_enabled` holds.
+    pub(crate) fn ranges_to_split(
+        &self,
+        view: &CatalogView,
+        is_enabled: fn(&CatalogView, &KeyspaceView) -> bool,
+    ) -> Vec<Arc<Group>> {
         if view.splitting().len() >= SPLITS_MAX * RANGES_PER_SPLIT {
             return Vec::new();
         }
         let keyspaces = view.keyspaces().iter();
-        let split = keyspaces.filter(|keyspace| keyspace.splitting == Splitting::Auto);
+        let split = keyspaces.filter(|keyspace| is_enabled(view, keyspace));
         let stable = split
             .flat_map(|keyspace| &keyspace.ranges)
             .filter(|range| !range.lineage.is_changing());

@@ -38,7 +38,9 @@ impl Inner {
         for group in self.all_groups() {
             group.load.update_rate(self.options.range_max_requests);
         }
-        let busy = self.ranges_to_split(view).into_iter();
+        let busy = self
+            .ranges_to_split(view, CatalogView::splits_by_load)
+            .into_iter();
         let busy = busy.filter(|group| group.load.busy_for() >= BUSY_MIN);
         let candidates = busy.filter_map(|group| Some((group.load.split_key()?, group)));
         let busiest =

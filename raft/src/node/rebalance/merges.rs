@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use crate::consensus::state_machine::members_record;
 use crate::consensus::types::Membership;
 use crate::group::Group;
+use crate::group::new_quotas::if_limited;
 use crate::machine::merged_meta;
 use crate::node::{Inner, StartError};
 
@@ -95,7 +96,9 @@ impl Inner {
             return self.abort_merge(group, merge.number, "a replica is down or lagging");
         }
         let (voters, _) = group.next_voters();
-        if !group.has_voters(&voters) {
+        // A merged range inherits options but no usage counts, so the quotas must have been lifted.
+        let has_quotas = if_limited(group.shared.machine.lock().options()).is_some();
+        if !group.has_voters(&voters) || has_quotas {
             return;
         }
         match progress.held_at {

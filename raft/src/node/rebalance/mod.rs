@@ -8,6 +8,7 @@ pub(crate) mod load_split;
 pub(crate) mod merges;
 pub(crate) mod missed_splits;
 pub(crate) mod moves;
+pub(crate) mod quota_merge;
 pub(crate) mod range_costs;
 pub(crate) mod range_sizes;
 pub(crate) mod splits;

@@ -412,7 +412,7 @@ fn check_state_after_split(seed: u64) {
 }
 
 #[test]
-fn ranges_split_and_merge_automatically_if_enabled() {
+fn ranges_split_and_merge_automatically_unless_disabled() {
     with_cluster(54, |world| async move {
         let request = |name: &str, split: &str| v1::CreateKeyspaceRequest {
             geography: None,
@@ -431,7 +431,7 @@ fn ranges_split_and_merge_automatically_if_enabled() {
                 .to_string()
                 .contains("by-hand, auto, never")
         );
-        for (name, split) in [(KEYSPACE, "auto"), ("whole", "")] {
+        for (name, split) in [(KEYSPACE, ""), ("whole", "by-hand")] {
             let created = world.gateways[0].create_keyspace(request(name, split), until);
             created.await.unwrap();
             world.await_catalog(name).await;

@@ -103,6 +103,8 @@ impl TestCluster {
         let request = v1::CreateKeyspaceRequest {
             name: name.to_owned(),
             options: Some(options),
+            // The size limit of these nodes is so low that most keyspaces would split.
+            split: "by-hand".to_owned(),
             ..v1::CreateKeyspaceRequest::default()
         };
         let response = self.gateways[0]
