@@ -1,6 +1,7 @@
 //! Batching of AppendEntries requests to a follower. A request that only advances the commit index is held
 //! briefly, so that a request with entries can replace it, unless the follower has subscribers. While a
-//! request with entries is in flight, new entries accumulate for the next one. `network` does the sending.
+//! request with entries is in flight, new entries accumulate for the next one. `congestion` sets the
+//! delays, and `network` does the sending.
 //!
 //! openraft sends an empty AppendEntries after every commit that no other request has announced. Under load
 //! the next entries arrive within the delay. Without it, a single put would cost each node two extra messages
@@ -11,23 +12,15 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use futures::Stream;
+use futures::future::BoxFuture;
 use futures::task::AtomicWaker;
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::Sleep;
 
+use crate::consensus::congestion::Congestion;
 use crate::consensus::types::Consensus;
-
-/// Maximum time to hold a commit index update while waiting for entries. This delays applying on followers,
-/// and would delay watches there, but not the leader's responses.
-const COMMIT_DELAY_MAX: Duration = Duration::from_millis(1);
-
-/// Maximum time that entries wait for the response to the previous request. The cost of a request depends
-/// little on its size, so a few large ones are cheaper. With distant peers, however, a request must not wait
-/// a full round trip.
-const ENTRIES_DELAY_MAX: Duration = Duration::from_millis(2);
 
 type Request = AppendEntriesRequest<Consensus>;
 
@@ -37,22 +30,28 @@ type Request = AppendEntriesRequest<Consensus>;
 pub(crate) struct CoalescedAppends<S> {
     input: S,
     /// An empty request, held until a later one supersedes it or the timer fires.
-    held: Option<(Request, Pin<Box<Sleep>>)>,
+    held: Option<(Request, BoxFuture<'static, ()>)>,
     /// A request that arrived after a held one that it does not supersede.
     next: Option<Request>,
     ended: bool,
     /// Whether the follower has subscribers waiting for commits.
     has_subscribers: Arc<AtomicBool>,
+    congestion: Arc<Congestion>,
 }
 
 impl<S: Stream<Item = Request> + Unpin> CoalescedAppends<S> {
-    pub(crate) fn new(input: S, has_subscribers: Arc<AtomicBool>) -> CoalescedAppends<S> {
+    pub(crate) fn new(
+        input: S,
+        has_subscribers: Arc<AtomicBool>,
+        congestion: Arc<Congestion>,
+    ) -> CoalescedAppends<S> {
         CoalescedAppends {
             input,
             held: None,
             next: None,
             ended: false,
             has_subscribers,
+            congestion,
         }
     }
 
@@ -87,7 +86,7 @@ impl<S: Stream<Item = Request> + Unpin> CoalescedAppends<S> {
         if !next.entries.is_empty() {
             return Some(next);
         }
-        let timer = timer.unwrap_or_else(|| Box::pin(tokio::time::sleep(COMMIT_DELAY_MAX)));
+        let timer = timer.unwrap_or_else(|| Box::pin(self.congestion.clone().hold_commit()));
         self.held = Some((next, timer));
         None
     }
@@ -134,6 +133,7 @@ pub(crate) struct PacedAppends<S> {
     in_flight: Arc<InFlight>,
     /// Timer started by the last request with entries.
     delay: Option<Pin<Box<Sleep>>>,
+    congestion: Arc<Congestion>,
 }
 
 #[derive(Default)]
@@ -153,11 +153,12 @@ impl Drop for InFlightGuard {
 }
 
 impl<S: Stream<Item = Request> + Unpin> PacedAppends<S> {
-    pub(crate) fn new(input: S) -> PacedAppends<S> {
+    pub(crate) fn new(input: S, congestion: Arc<Congestion>) -> PacedAppends<S> {
         PacedAppends {
             input,
             in_flight: Arc::default(),
             delay: None,
+            congestion,
         }
     }
 
@@ -185,7 +186,9 @@ impl<S: Stream<Item = Request> + Unpin> Stream for PacedAppends<S> {
                 return Some((request, None));
             }
             this.in_flight.appends.fetch_add(1, Ordering::AcqRel);
-            this.delay = Some(Box::pin(tokio::time::sleep(ENTRIES_DELAY_MAX)));
+            this.delay = Some(Box::pin(tokio::time::sleep(
+                this.congestion.entries_delay(),
+            )));
             let guard = InFlightGuard(this.in_flight.clone());
             Some((request, Some(guard)))
         })
@@ -196,13 +199,20 @@ impl<S: Stream<Item = Request> + Unpin> Stream for PacedAppends<S> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use std::time::Duration;
+
     use futures::StreamExt;
     use openraft::entry::RaftEntry;
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::UnboundedReceiverStream;
 
     use super::*;
+    use crate::consensus::congestion::{COMMIT_DELAY_MIN, ENTRIES_DELAY_MIN};
     use crate::consensus::types::{log_id, vote_from_wire};
+
+    fn uncongested() -> Arc<Congestion> {
+        Arc::new(Congestion::new(Arc::default(), Arc::default()))
+    }
 
     fn request(term: u64, previous: u64, committed: u64, entries: usize) -> Request {
         let entry = |at| openraft::Entry::new_blank(log_id(term, at));
@@ -231,8 +241,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn commit_update_waits_briefly_for_entries() {
         let (sender, requests) = mpsc::unbounded_channel();
-        let mut merged =
-            CoalescedAppends::new(UnboundedReceiverStream::new(requests), Arc::default());
+        let mut merged = CoalescedAppends::new(
+            UnboundedReceiverStream::new(requests),
+            Arc::default(),
+            uncongested(),
+        );
         sender.send(request(1, 4, 3, 1)).unwrap();
         sender.send(request(1, 5, 4, 0)).unwrap();
         sender.send(request(1, 5, 5, 0)).unwrap();
@@ -243,7 +256,7 @@ mod tests {
         sender.send(request(1, 7, 6, 0)).unwrap();
         sender.send(request(1, 7, 7, 0)).unwrap();
         assert_eq!(summary(&merged.next().await.unwrap()), (7, 7, 0));
-        assert!(started.elapsed() <= 2 * COMMIT_DELAY_MAX);
+        assert!(started.elapsed() <= 2 * COMMIT_DELAY_MIN);
     }
 
     #[tokio::test(start_paused = true)]
@@ -253,6 +266,7 @@ mod tests {
         let mut merged = CoalescedAppends::new(
             UnboundedReceiverStream::new(requests),
             has_subscribers.clone(),
+            uncongested(),
         );
         let started = tokio::time::Instant::now();
         sender.send(request(1, 5, 4, 0)).unwrap();
@@ -262,14 +276,17 @@ mod tests {
         has_subscribers.store(false, Ordering::Relaxed);
         sender.send(request(1, 5, 6, 0)).unwrap();
         assert_eq!(summary(&merged.next().await.unwrap()), (5, 6, 0));
-        assert!(started.elapsed() >= COMMIT_DELAY_MAX);
+        assert!(started.elapsed() >= COMMIT_DELAY_MIN);
     }
 
     #[tokio::test(start_paused = true)]
     async fn unsuperseded_and_final_requests_are_sent() {
         let (sender, requests) = mpsc::unbounded_channel();
-        let mut merged =
-            CoalescedAppends::new(UnboundedReceiverStream::new(requests), Arc::default());
+        let mut merged = CoalescedAppends::new(
+            UnboundedReceiverStream::new(requests),
+            Arc::default(),
+            uncongested(),
+        );
         // The stream moves back to an earlier position, then the term changes.
         for fields in [(1, 9, 9, 0), (1, 4, 9, 2), (1, 6, 9, 0), (2, 6, 9, 0)] {
             let (term, previous, committed, entries) = fields;
@@ -291,24 +308,24 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn entries_wait_briefly_for_the_previous_response() {
         let (sender, requests) = mpsc::unbounded_channel();
-        let mut paced = PacedAppends::new(UnboundedReceiverStream::new(requests));
+        let mut paced = PacedAppends::new(UnboundedReceiverStream::new(requests), uncongested());
         let started = tokio::time::Instant::now();
         for at in [4, 5, 6, 7] {
             sender.send(request(1, at, 3, 1)).unwrap();
         }
         let (_, first) = paced.next().await.unwrap();
         let respond = async {
-            tokio::time::sleep(ENTRIES_DELAY_MAX / 2).await;
+            tokio::time::sleep(ENTRIES_DELAY_MIN / 2).await;
             drop(first);
         };
         let (second, ()) = futures::join!(paced.next(), respond);
         assert!(
-            started.elapsed() < ENTRIES_DELAY_MAX,
+            started.elapsed() < ENTRIES_DELAY_MIN,
             "the response releases the next request"
         );
         let third = paced.next().await.unwrap();
         assert!(
-            started.elapsed() >= ENTRIES_DELAY_MAX,
+            started.elapsed() >= ENTRIES_DELAY_MIN,
             "a request is in flight"
         );
         drop((second, third));

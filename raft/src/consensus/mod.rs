@@ -2,9 +2,11 @@
 //! log, engine and transport.
 
 pub(crate) mod append_batching;
+mod congestion;
 pub(crate) mod lease_wait;
 pub(crate) mod log_conflict;
 pub(crate) mod log_store;
+mod mpsc;
 pub(crate) mod network;
 pub(crate) mod pace;
 mod pre_vote_tiebreak;

@@ -25,6 +25,7 @@ use quorate_proto::internal::envelope::Body;
 use quorate_types::{NodeId, RangeId};
 
 use crate::consensus::append_batching::{CoalescedAppends, PacedAppends};
+use crate::consensus::congestion::{CommitDemand, Congestion};
 use crate::consensus::pace;
 use crate::consensus::pre_vote_tiebreak::PreVoteTiebreak;
 use crate::consensus::probes::{Election, ProbeResult};
@@ -68,6 +69,10 @@ pub(crate) struct ReplicationState {
     /// The highest usage among the least loaded followers that form a majority with the leader.
     majority_memory: AtomicU32,
     sent_commit_index: AtomicU64,
+    /// Whether the last acknowledged entries found the node congested (see `congestion`).
+    pub(crate) is_congested: AtomicBool,
+    /// Raised when a follower waits for the commit index.
+    pub(crate) commit_demand: Arc<CommitDemand>,
     /// Set by check-quorum: this leader sends no appends.
     pub(crate) is_muted: AtomicBool,
     /// Set by check-quorum: the ID of the leader's node if it is unreachable from here, or 0.
@@ -141,6 +146,10 @@ impl NetworkFactory {
             calls: self.calls.clone(),
             replication: self.replication.clone(),
             has_subscribers: Arc::default(),
+            congestion: Arc::new(Congestion::new(
+                pace::current(),
+                self.replication.commit_demand.clone(),
+            )),
             probe: Arc::default(),
         }
     }
@@ -159,6 +168,7 @@ pub(crate) struct Network {
     pub(super) replication: Arc<ReplicationState>,
     /// Whether the follower's last response reported subscribers waiting for commits.
     has_subscribers: Arc<AtomicBool>,
+    congestion: Arc<Congestion>,
     pub(super) probe: Arc<ProbeResult>,
 }
 
@@ -191,11 +201,19 @@ impl Network {
         let bytes: usize = request.entries.iter().map(|e| e.payload.len()).sum();
         let transfer_time = Duration::from_millis((bytes / APPEND_BYTES_PER_MILLISECOND) as u64);
         let body = Body::Append(request);
+        let sent_at = tokio::time::Instant::now();
         match self
             .call(Class::Consensus, body, APPEND_TIMEOUT + transfer_time)
             .await
         {
             Ok(Body::AppendResponse(response)) => {
+                self.congestion.record(sent_at.elapsed());
+                if bytes > 0 {
+                    let is_congested = self.congestion.is_congested();
+                    self.replication
+                        .is_congested
+                        .store(is_congested, Ordering::Relaxed);
+                }
                 let has_subscribers = response.is_followed;
                 self.has_subscribers
                     .store(has_subscribers, Ordering::Relaxed);
@@ -346,27 +364,28 @@ impl RaftNetworkV2<Consensus> for Network {
         S: Stream<Item = AppendEntriesRequest<Consensus>> + OptionalSend + Unpin + 'static,
     {
         let network = self.clone();
-        let responses =
-            PacedAppends::new(CoalescedAppends::new(input, self.has_subscribers.clone()))
-                .map(move |(request, guard)| {
-                    let network = network.clone();
-                    async move {
-                        let previous = request.prev_log_id;
-                        let last = request.entries.last().map(|e| e.log_id).or(previous);
-                        let response = match network.follower_has_entries(&request).await {
-                            Ok(true) => Ok(AppendEntriesResponse::Success),
-                            Ok(false) => network.append(request).await,
-                            Err(error) => Err(error),
-                        };
-                        drop(guard);
-                        let response = response?;
-                        if let (AppendEntriesResponse::Success, Some(last)) = (&response, &last) {
-                            network.replication.record_match(network.target, *last);
-                        }
-                        Ok(response.into_stream_result(previous, last))
+        let requests =
+            CoalescedAppends::new(input, self.has_subscribers.clone(), self.congestion.clone());
+        let responses = PacedAppends::new(requests, self.congestion.clone())
+            .map(move |(request, guard)| {
+                let network = network.clone();
+                async move {
+                    let previous = request.prev_log_id;
+                    let last = request.entries.last().map(|e| e.log_id).or(previous);
+                    let response = match network.follower_has_entries(&request).await {
+                        Ok(true) => Ok(AppendEntriesResponse::Success),
+                        Ok(false) => network.append(request).await,
+                        Err(error) => Err(error),
+                    };
+                    drop(guard);
+                    let response = response?;
+                    if let (AppendEntriesResponse::Success, Some(last)) = (&response, &last) {
+                        network.replication.record_match(network.target, *last);
                     }
-                })
-                .buffered(APPENDS_IN_FLIGHT_MAX);
+                    Ok(response.into_stream_result(previous, last))
+                }
+            })
+            .buffered(APPENDS_IN_FLIGHT_MAX);
         let responses: AppendStream<'s> = Box::pin(responses);
         Box::pin(std::future::ready(Ok(responses)))
     }

@@ -31,6 +31,13 @@ const INITIAL_RPC_MARGIN_MICROSECONDS: u64 = 500_000;
 const IDLE_STRETCH: f64 = 4.0;
 /// The stretch factor is at least the node's active groups divided by this, up to [`IDLE_STRETCH`].
 const GROUPS_PER_STRETCH: f64 = 25.0;
+/// Ticks are at least this far apart for each active group on the node, which bounds their total rate.
+const TICK_GAP_PER_GROUP: Duration = Duration::from_micros(500);
+/// Upper bound on that gap. It delays a heartbeat, which must still arrive well within the election timeout of a
+/// follower that is not stretched.
+const TICK_GAP_MAX: Duration = Duration::from_millis(125);
+/// Shorter timers are not postponed: openraft also sleeps for a microsecond to batch I/O completions.
+const POSTPONED_TIMER_MIN: Duration = Duration::from_millis(1);
 /// RTT samples kept per peer, covering the last few seconds.
 const SAMPLES_MAX: usize = 31;
 /// Node heartbeats that arrive closer together than this were queued in transit, and are not sampled.
@@ -114,9 +121,14 @@ impl Pace {
         self.active_groups.store(groups, Ordering::Relaxed);
     }
 
+    /// The last value of [`Pace::set_active_groups`].
+    pub(crate) fn active_groups(&self) -> usize {
+        self.active_groups.load(Ordering::Relaxed)
+    }
+
     /// The factor applied to openraft's own timers.
     fn stretch_under_load(&self) -> f64 {
-        let active_groups = self.active_groups.load(Ordering::Relaxed) as f64 / GROUPS_PER_STRETCH;
+        let active_groups = self.active_groups() as f64 / GROUPS_PER_STRETCH;
         self.stretch().max(active_groups.min(IDLE_STRETCH))
     }
 
@@ -176,6 +188,20 @@ fn stretched(duration: Duration) -> Duration {
 /// Scales an openraft sleep for the current task.
 pub(crate) fn scale_sleep(duration: Duration) -> Duration {
     stretched(duration).min(duration.saturating_add(PAUSE_ADDED_MAX))
+}
+
+/// Postpones an openraft timer on a node with many active groups. openraft uses these timers for its ticks, five
+/// per heartbeat, most of which have nothing to do.
+pub(crate) fn postpone_timer(deadline: PacedInstant) -> tokio::time::Instant {
+    let groups = PACE.try_with(|pace| pace.active_groups()).unwrap_or(0);
+    let now = tokio::time::Instant::now();
+    if (groups as f64) < GROUPS_PER_STRETCH * IDLE_STRETCH
+        || deadline.0 <= now + POSTPONED_TIMER_MIN
+    {
+        return deadline.0;
+    }
+    let gap = TICK_GAP_PER_GROUP * u32::try_from(groups).unwrap_or(u32::MAX);
+    deadline.0.max(now + gap.min(TICK_GAP_MAX))
 }
 
 /// Scales and extends an openraft RPC timeout for the current task.
@@ -240,6 +266,8 @@ impl Sub for PacedInstant {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RoundTrips {
     samples: VecDeque<Duration>,
+    /// Cached, because it is read for every active group.
+    median: Option<Duration>,
     /// The local heartbeat that the last sample echoed, and when it was taken.
     last: Option<(u64, tokio::time::Instant)>,
 }
@@ -259,13 +287,14 @@ impl RoundTrips {
             self.samples.pop_front();
         }
         self.samples.push_back(round_trip);
+        let mut sorted: Vec<_> = self.samples.iter().copied().collect();
+        sorted.sort_unstable();
+        self.median = sorted.get(sorted.len() / 2).copied();
     }
 
     /// The median, which is insensitive to process pauses and packet loss.
     pub(crate) fn median(&self) -> Option<Duration> {
-        let mut sorted: Vec<_> = self.samples.iter().copied().collect();
-        sorted.sort_unstable();
-        sorted.get(sorted.len() / 2).copied()
+        self.median
     }
 }
 
@@ -413,5 +442,23 @@ mod tests {
         assert_eq!(nearest(&[250, 5]), ms(5));
         assert_eq!(nearest(&[80, 5, 250]), ms(80));
         assert_eq!(nearest(&[80, 5, 250, 6]), ms(6));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timers_are_postponed_only_with_many_active_groups() {
+        let now = tokio::time::Instant::now();
+        for (groups, millis, expected) in [
+            (99, 12, 12),
+            (200, 1, 1),
+            (200, 12, 100),
+            (5_000, 12, 125),
+            (5_000, 300, 300),
+        ] {
+            let pace = Arc::new(Pace::default());
+            pace.set_active_groups(groups);
+            let deadline = PacedInstant(now + Duration::from_millis(millis));
+            let postponed = with_pace(pace, async { postpone_timer(deadline) }).await;
+            assert_eq!(postponed - now, Duration::from_millis(expected));
+        }
     }
 }

@@ -15,6 +15,7 @@ use openraft_rt_tokio::TokioRuntime;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
+use crate::consensus::mpsc::CompactMpsc;
 use crate::consensus::pace::{self, PacedInstant};
 use crate::consensus::watch::ReentrantWatch;
 
@@ -51,7 +52,7 @@ impl AsyncRuntime for QuorateRuntime {
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = tokio::time::Timeout<T>;
     type ThreadLocalRng = SmallRng;
-    type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
+    type Mpsc = CompactMpsc;
     type Watch = ReentrantWatch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
@@ -69,7 +70,7 @@ impl AsyncRuntime for QuorateRuntime {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        tokio::time::sleep_until(deadline.0)
+        tokio::time::sleep_until(pace::postpone_timer(deadline))
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(

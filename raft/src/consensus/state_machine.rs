@@ -437,7 +437,7 @@ impl RaftStateMachine<Consensus> for RangeMachine {
     where
         S: Stream<Item = Result<EntryResponder<Consensus>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut batch = Vec::with_capacity(64);
+        let mut batch = Vec::new();
         while let Some(item) = entries.try_next().await? {
             batch.push(item);
             if batch.len() >= APPLY_BATCH_ENTRIES_MAX {

@@ -54,7 +54,7 @@ use crate::group::leadership::Leadership;
 use crate::group::lease_renewals::Renewals;
 use crate::group::lease_timer::{DueCommands, LeaseTimer};
 use crate::group::load::Load;
-use crate::group::proposals::Proposals;
+use crate::group::proposals::{Batching, Proposals};
 use crate::group::read_index::{Barrier, ReadRounds};
 use crate::group::read_lease::ReadLeaseState;
 use crate::group::rebalance_state::{
@@ -470,8 +470,14 @@ impl Group {
         bytes: CommandBytes,
         deadline: Instant,
     ) -> Result<(Applied, Option<LogId>), SubmitError> {
-        // On high-latency links, many proposals are in flight even under light load.
-        let sent = self.proposals.send(bytes, !self.pace.is_far()).await;
+        let batching = if self.pace.is_far() {
+            Batching::Never
+        } else if self.replication.is_congested.load(Ordering::Relaxed) {
+            Batching::Congested
+        } else {
+            Batching::UnderLoad
+        };
+        let sent = self.proposals.send(bytes, batching).await;
         let (receiver, _awaited) = sent.ok_or(ProposeError::Stopped)?;
         if is_planted(Bug::AcknowledgeBeforeLog) && self.is_leader() {
             return Ok((Applied::nothing(Revision::ZERO), None));

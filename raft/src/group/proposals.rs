@@ -20,6 +20,19 @@ const BATCHING_THRESHOLD: usize = 32;
 const BATCH_FULL: usize = 128;
 /// Maximum time that a batch waits for earlier proposals.
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(5);
+/// The same while the group is congested, when the earlier proposals take longer.
+const CONGESTED_BATCH_DELAY_MAX: Duration = Duration::from_millis(25);
+
+/// When a proposal starts a batch instead of going to the log at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Batching {
+    /// On high-latency links, many proposals are in flight even under light load.
+    Never,
+    /// If many are in flight.
+    UnderLoad,
+    /// If any is in flight: the node's load is spread over many groups (see `congestion`).
+    Congested,
+}
 
 type Proposal = (CommandBytes, OneshotResponder<ProposalResult>);
 
@@ -70,16 +83,15 @@ impl Proposals {
         }
     }
 
-    /// Submits a command. It starts a new batch only if `may_wait` is set. Returns `None` if the replica has
-    /// stopped, in which case the command has no effect. If the replica stops later, the response channel is
-    /// closed.
+    /// Submits a command. Returns `None` if the replica has stopped, in which case the command has no effect.
+    /// If the replica stops later, the response channel is closed.
     pub(crate) async fn send(
         &self,
         command: CommandBytes,
-        may_wait: bool,
+        batching: Batching,
     ) -> Option<(oneshot::Receiver<ProposalResult>, InFlightGuard<'_>)> {
         let (sender, receiver) = oneshot::channel();
-        let (immediate, guard) = self.admit((command, OneshotResponder(sender)), may_wait);
+        let (immediate, guard) = self.admit((command, OneshotResponder(sender)), batching);
         if let Some((command, responder)) = immediate {
             let sent = self.inner.raft.client_write_ff(command, Some(responder));
             sent.await.ok()?;
@@ -88,9 +100,18 @@ impl Proposals {
     }
 
     /// Counts a proposal and adds it to the batch, or returns it if it should be sent immediately.
-    fn admit(&self, proposal: Proposal, may_wait: bool) -> (Option<Proposal>, InFlightGuard<'_>) {
+    fn admit(
+        &self,
+        proposal: Proposal,
+        batching: Batching,
+    ) -> (Option<Proposal>, InFlightGuard<'_>) {
         let mut state = self.inner.state.lock();
-        let should_batch = state.is_batching || may_wait && state.in_flight >= BATCHING_THRESHOLD;
+        let (threshold, delay_max) = match batching {
+            Batching::Never => (usize::MAX, BATCH_DELAY_MAX),
+            Batching::UnderLoad => (BATCHING_THRESHOLD, BATCH_DELAY_MAX),
+            Batching::Congested => (1, CONGESTED_BATCH_DELAY_MAX),
+        };
+        let should_batch = state.is_batching || state.in_flight >= threshold;
         state.in_flight += 1;
         let guard = InFlightGuard(&self.inner);
         if !should_batch {
@@ -101,7 +122,7 @@ impl Proposals {
         let is_first = !std::mem::replace(&mut state.is_batching, true);
         drop(state);
         if is_first {
-            tokio::spawn(self.inner.clone().run());
+            tokio::spawn(self.inner.clone().run(delay_max));
         } else if is_due {
             self.inner.due.notify_one();
         }
@@ -110,8 +131,8 @@ impl Proposals {
 }
 
 impl Inner {
-    /// Sends each batch when it is due, until none is left.
-    async fn run(self: Arc<Self>) {
+    /// Sends each batch when it is due or has waited for `delay_max`, until none is left.
+    async fn run(self: Arc<Self>, delay_max: Duration) {
         loop {
             let due = async {
                 while !self.state.lock().is_due() {
@@ -119,7 +140,7 @@ impl Inner {
                 }
             };
             // Earlier proposals may never complete.
-            let _ = tokio::time::timeout(BATCH_DELAY_MAX, due).await;
+            let _ = tokio::time::timeout(delay_max, due).await;
             let batch = std::mem::take(&mut self.state.lock().batch);
             for (command, responder) in batch {
                 // See `send`.

@@ -689,9 +689,11 @@ async fn serve(group: &Arc<Group>, body: Body) -> Body {
         Body::TransferLeader(request) => serve_transfer(group, &request).await,
         Body::ReadIndex(_) => {
             group.wake();
+            group.replication.commit_demand.raise();
             read_index_response(group, group.read_rounds.join_as_leader().await)
         }
         Body::CloseAt(request) => {
+            group.replication.commit_demand.raise();
             let deadline = Instant::now() + FOLLOWER_REQUEST_TIMEOUT;
             let raised = group
                 .raise_ceiling(Revision(request.revision), deadline)

@@ -294,9 +294,14 @@ impl std::fmt::Debug for RaftNode {
 }
 
 fn config(options: &RaftNodeOptions) -> Result<Arc<Config>, StartError> {
+    let heartbeat_slack_ms = (options.election_min_ms).saturating_sub(2 * options.heartbeat_ms);
     let config = Config {
         cluster_name: options.cluster.clone(),
         heartbeat_interval: options.heartbeat_ms,
+        // A follower that has just acknowledged entries needs no heartbeat.
+        heartbeat_min_interval: Some(options.heartbeat_ms.min(heartbeat_slack_ms) / 2),
+        // openraft allocates these buffers for statistics that are disabled.
+        log_stage_capacity: Some(1),
         election_timeout_min: options.election_min_ms,
         election_timeout_max: options.election_max_ms,
         // Maintenance triggers each group's snapshots, based on log position and size.

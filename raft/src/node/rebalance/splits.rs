@@ -152,7 +152,8 @@ impl Inner {
         };
         let if_leader = |range: RangeId| self.group(range).filter(|parent| parent.is_leader());
         if let Some(parent) = if_leader(range) {
-            // A heartbeat tells followers that the end is committed. Losing it only causes a short delay.
+            // Followers must learn that the end is committed. Losing the heartbeat only causes a short delay.
+            parent.replication.commit_demand.raise();
             let _ = parent.raft.trigger().heartbeat().await;
         }
         let successors = view.range(range).into_iter();
