@@ -33,6 +33,8 @@ GROUPS = {
             Row("… s from the last put until the overlay is empty", "backlog"),
             Row("`eventual:one` puts/s, `eventual` keyspace", "eventual"),
             Row("… relative to linearizable", "eventual", per="strong", at_least=1.5),
+            Row("the same on a single node, without replication", "unreplicated"),
+            Row("… relative to linearizable on three nodes", "unreplicated", per="strong"),
         ],
     ),
     "ranges": Group(

@@ -41,14 +41,19 @@ def eventual_puts(server: str, settings: Settings) -> Figures:
             if (mode, level) == ("mixed", "eventual:one"):
                 backlog_seconds = wait_until("absorption", lambda: overlay_rows(cluster) == 0)
                 lag_seconds = lag_p99(cluster)
+    # An upper bound: with replication, the same cores must do this work and more.
+    with local_cluster(server, ["--nodes", "1"], client=settings.binary) as cluster:
+        cluster.create("alone", "--mode", "eventual")
+        alone = Load(settings.seconds, keyspace="alone", level="eventual:one").run(cluster)
     strong, eventual, mixed = (result.per_second for result in results.values())
     return {
         "strong": strong,
         "mixed": mixed,
         "eventual": eventual,
+        "unreplicated": alone.per_second,
         "lag": lag_seconds,
         "backlog": backlog_seconds,
-        "errors": sum(result.errors for result in results.values()),
+        "errors": sum(result.errors for result in [*results.values(), alone]),
     }
 
 
