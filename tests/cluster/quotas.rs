@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use quorate_client::{ClientError, Expect, Operation, ScanOptions, Txn, WriteOptions};
-use quorate_types::Reason;
+use quorate_client::{
+    ClientError, Expect, KeyspaceChange, Operation, ScanOptions, Txn, WriteOptions,
+};
+use quorate_types::{PrefixQuota, Reason};
 
 use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 
@@ -60,6 +62,35 @@ async fn a_quota_merges_a_split_keyspace_and_counts_all_its_keys() {
         run(2, "range split app/b").await;
         assert_eq!(run(0, "get app/c").await.text(), value);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quota_that_waits_for_merges_can_be_dropped() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.expect_line(0, "upgrade finish").await;
+    cluster.expect_line(0, "range split app/m").await;
+    // The merge needs this node.
+    cluster.node(3).kill();
+    let quota = PrefixQuota {
+        max_keys: 1,
+        max_bytes: 0,
+    };
+    let change = KeyspaceChange {
+        quotas: vec![("app/".to_owned(), quota)],
+        ..KeyspaceChange::default()
+    };
+    let admin = cluster.client().admin();
+    wait_until("the quota to be saved", READY_TIMEOUT, async || {
+        admin
+            .alter_keyspace("default", change.clone())
+            .await
+            .is_ok()
+    })
+    .await;
+    wait_until("the quota to be dropped", READY_TIMEOUT, async || {
+        cluster.run(&["config", "quota", "drop", "app"]).await.code == 0
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -96,6 +96,13 @@ async fn usages(client: &Client) -> Result<Vec<PrefixUse>, CliError> {
     Ok(ranges.into_iter().flat_map(|range| range.quotas).collect())
 }
 
+/// Whether the keyspace's options contain a quota for this prefix.
+async fn is_saved(client: &Client, prefix: &str) -> Result<bool, CliError> {
+    let keyspace = client.admin().keyspace(client.keyspace_name()).await?;
+    let options = keyspace.and_then(|keyspace| keyspace.options);
+    Ok(options.is_some_and(|options| options.quotas.iter().any(|quota| quota.prefix == prefix)))
+}
+
 async fn change(client: &Client, prefix: &str, quota: PrefixQuota) -> Result<Keyspace, CliError> {
     let change = KeyspaceChange {
         quotas: vec![(prefix.to_owned(), quota)],
@@ -198,11 +205,12 @@ fn no_quota(prefix: &str) -> CliError {
 
 async fn remove(args: DropArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let prefix = prefix_of(&args.prefix)?;
-    if !usages(client)
+    // No range reports the usage of a quota that is waiting for merges.
+    let is_enforced = usages(client)
         .await?
         .iter()
-        .any(|usage| usage.prefix == prefix)
-    {
+        .any(|usage| usage.prefix == prefix);
+    if !is_enforced && !is_saved(client, &prefix).await? {
         return Err(no_quota(&prefix));
     }
     change(client, &prefix, PrefixQuota::default()).await?;
