@@ -179,7 +179,7 @@ impl EventualNode {
         if !primary {
             inner.check_hint_capacity(&replica)?;
         }
-        if placement.is_ending {
+        if placement.is_ending() && placement.has_log {
             Box::pin(inner.await_drained(&replica, &placement, request.first_deadline())).await;
         }
         let known = self.fetch_session_state(request, &placement).await?;

@@ -10,7 +10,7 @@ use quorate_proto::internal::{EventualRequest, EventualResponse};
 use quorate_storage::engine::{Engine, IndexPage, IndexRequest};
 use quorate_storage::log::NodeLog;
 use quorate_types::causal::{Dots, KeyState};
-use quorate_types::{ConflictPolicy, NodeId, RangeId, Revision, Task, Timestamp};
+use quorate_types::{ConflictPolicy, KeyInterval, NodeId, RangeId, Revision, Task, Timestamp};
 use thiserror::Error;
 use tokio::time::Instant;
 
@@ -97,6 +97,8 @@ pub trait Peers: Send + Sync {
 /// A range's placement and options from the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangePlacement {
+    /// Its encoded keys.
+    pub keys: KeyInterval,
     /// Its primaries and stand-ins.
     pub holders: Holders,
     /// Its initial primaries, which need no filling. One that is leaving counts until it has handed off its data.
@@ -113,10 +115,17 @@ pub struct RangePlacement {
     pub has_log: bool,
     /// Its ancestors: ranges that have ended and had its keys.
     pub ancestors: Vec<RangeId>,
-    /// It is about to end: the catalog lists its successors.
-    pub is_ending: bool,
+    /// The ranges that will take over its keys; empty unless it is about to end.
+    pub successors: Vec<RangeId>,
     /// Its pending merge with a neighbour, if any.
     pub merge: Option<Merge>,
+}
+
+impl RangePlacement {
+    /// Whether the range is about to be split or merged.
+    pub const fn is_ending(&self) -> bool {
+        !self.successors.is_empty()
+    }
 }
 
 /// The progress of a range's merge with its neighbour, until the range has ended.
@@ -151,7 +160,7 @@ pub trait Placements: Send + Sync {
     /// Whether the catalog is known and no longer contains a range.
     fn was_dropped(&self, range: RangeId) -> bool;
 
-    /// The placement of a range that has ended, if the catalog still records it.
+    /// The placement of a range that has ended or has yet to start, if the catalog records it.
     fn former(&self, _range: RangeId) -> Option<Arc<RangePlacement>> {
         None
     }

@@ -4,8 +4,8 @@
 //! Start at [`EventualNode`], one node's part of the store. `replica` is a node's state of one range, in the
 //! node log (WAL) and the engine. `coordinator` serves reads and writes, and sends a write to its *holders*
 //! (primaries or stand-ins). `mixed` connects a range to its Raft log. `anti_entropy` delivers hints and
-//! compares Merkle trees. `quorum`, `hints` and `tree` are pure code. The rules of causality are in
-//! `quorate_types::causal`.
+//! compares Merkle trees. `succession` passes a range's state on when it is split or merged. `quorum`, `hints`
+//! and `tree` are pure code. The rules of causality are in `quorate_types::causal`.
 //!
 //! Not here: consensus and the transport. This crate sees other nodes and the catalog only through the traits
 //! in `dependencies`.
@@ -22,6 +22,7 @@ mod replica;
 mod replica_registry;
 mod report;
 mod restore;
+mod succession;
 
 pub use anti_entropy::repair::RepairResult;
 pub use coordinator::read::{ReadRequest, ReadResult, SessionRequirement};

@@ -41,10 +41,12 @@ use crate::coordinator::write_observer::WriteObserver;
 use crate::dependencies::{CommittedState, Peers, Placements};
 use crate::error::EventualError;
 use crate::mixed::fence::{COLLECT_INLINE_KEYS_MAX, Fences};
+use crate::replica::hints::Hints;
 use crate::replica::log_entry::Step;
 use crate::replica::rows::INCARNATION_GROUP;
 use crate::replica::{Replica, SyncHandle, VisibleSubscriber, hints_step};
 use crate::report::WorkCounters;
+use crate::succession::copying::{self, Copying};
 
 /// Incarnation numbers reserved per disk. A node's next disk starts above them.
 const INCARNATIONS_PER_DISK: u32 = 1 << 24;
@@ -118,6 +120,7 @@ pub(crate) struct Inner {
     pub(crate) replicas: RwLock<BTreeMap<RangeId, Arc<Replica>>>,
     pub(crate) opening: DiskMutex<()>,
     pub(crate) move_state: MoveState,
+    pub(crate) copying: Copying,
     pub(crate) dedup: Mutex<DedupTable>,
     pub(crate) latencies: Latencies,
     /// Replication statistics per peer.
@@ -218,6 +221,7 @@ impl EventualNode {
             replicas: RwLock::default(),
             opening: DiskMutex::default(),
             move_state: MoveState::default(),
+            copying: Copying::default(),
             dedup: Mutex::default(),
             latencies: Latencies::default(),
             replication_stats: ReplicationStats::default(),
@@ -244,6 +248,7 @@ impl EventualNode {
         let mut tasks = inner.tasks.lock();
         tasks.push(maintenance.abort_handle());
         tasks.push(crate::replica_registry::start(&inner));
+        tasks.push(copying::start(&inner));
         tasks.push(crate::mixed::absorb::start(&inner));
         if inner.options.hinted_handoff {
             tasks.push(hinted_handoff::start(&inner));
@@ -274,9 +279,7 @@ impl EventualNode {
 
     /// How many hints this node keeps, and their bytes.
     pub fn hints(&self) -> (u64, u64) {
-        let measure = |replica: &Arc<Replica>| replica.with_hints(|hints| hints.len()) as u64;
-        let count = self.inner.replicas.read().values().map(measure).sum();
-        (count, self.inner.hint_bytes())
+        (self.inner.sum_hints(Hints::len), self.inner.hint_bytes())
     }
 
     /// The primaries that have not received some hint stored on this node.
@@ -389,7 +392,9 @@ impl Inner {
     ) {
         let is_stable = || {
             self.placement(range).is_ok_and(|placement| {
-                !placement.is_ending && placement.incoming.is_none() && placement.leaving.is_empty()
+                !placement.is_ending()
+                    && placement.incoming.is_none()
+                    && placement.leaving.is_empty()
             })
         };
         let error = result.as_ref().err().filter(|_| is_stable());
@@ -399,8 +404,14 @@ impl Inner {
 
     /// The total size of this node's hints, in bytes.
     pub(crate) fn hint_bytes(&self) -> u64 {
-        let measure = |replica: &Arc<Replica>| replica.with_hints(|hints| hints.bytes()) as u64;
-        self.replicas.read().values().map(measure).sum()
+        self.sum_hints(Hints::bytes)
+    }
+
+    /// Adds up a measure of the hints of all replicas. Copies for a split do not count twice.
+    fn sum_hints(&self, measure: fn(&Hints) -> usize) -> u64 {
+        let replicas = self.replicas.read();
+        let originals = replicas.values().filter(|replica| !replica.is_copy());
+        originals.map(|it| it.with_hints(measure) as u64).sum()
     }
 
     /// Rejects new hints once their space is used up.
@@ -502,6 +513,9 @@ impl Inner {
                 let report = self.incarnation_report(&replica, primary, request.merge)?;
                 Ok(Response::StartsHeld(report))
             }
+            Request::SplitStatus(_) => Ok(Response::SplitStatus(
+                self.split_status(&replica, &placement)?,
+            )),
             Request::Page(_) => Err(EventualError::NoRange(range)),
             Request::Chunk(_) | Request::NextChunk(_) => {
                 Err(EventualError::Peer("nested chunk request".to_owned()))
@@ -625,6 +639,9 @@ impl Inner {
                 tracing::error!(range = %replica.range, %error, "replica maintenance failed");
             }
             self.build_tree(&replica).await;
+            if replica.is_copy() {
+                continue;
+            }
             let expired = self.expire(&replica).await;
             self.record_task(Task::Expiry, replica.range, &expired);
             if let Err(error) = expired {

@@ -12,8 +12,7 @@ use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::{Change, Position, RangeTable, Version};
 use quorate_storage::log::{Done, GroupLog, LogEntry, LogError};
 use quorate_types::causal::{
-    Actor, Clock, Delta, Dot, Dots, KeyState, PlannedDelta, Record, UnsettledKeys, accept_all,
-    join_key, settle,
+    Actor, Clock, Delta, Dot, Dots, KeyState, Record, UnsettledKeys, accept_all, join_key, settle,
 };
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, NodeId, RangeId, Timestamp};
@@ -33,6 +32,7 @@ mod dot_counter;
 mod drain;
 pub mod hints;
 mod inheritance;
+mod local_write;
 pub(crate) mod log_entry;
 mod maintenance;
 mod open;
@@ -42,6 +42,7 @@ mod planted_bugs;
 mod queries;
 pub(crate) mod rows;
 mod salvage;
+mod transfer;
 pub mod tree;
 mod trim_pause;
 mod visible;
@@ -49,12 +50,14 @@ mod visible;
 use self::append_buffer::AppendBuffer;
 pub(crate) use self::append_buffer::PendingFlush;
 use self::dot_counter::DotCounter;
-pub(crate) use self::inheritance::InheritedState;
+pub(crate) use self::local_write::{LocalWrite, WriteMetadata};
 pub(crate) use self::open::OpenParams;
 pub(crate) use self::overlay::TrimAction;
 use self::overlay::{Overlay, Row};
 pub(crate) use self::pages::ViewPage;
 pub use self::salvage::SalvagedRange;
+use self::transfer::Transfer;
+pub(crate) use self::transfer::{PageOutcome, TransferTerms};
 use self::visible::VisibleWindow;
 pub use self::visible::{VisibleBatch, VisiblePosition, VisibleSubscriber, VisibleWrite};
 
@@ -62,6 +65,8 @@ pub use self::visible::{VisibleBatch, VisiblePosition, VisibleSubscriber, Visibl
 const META_CLOCK: &[u8] = b"clock";
 /// Key of the filled flag (one byte, 1 or 0) in the table's metadata. Only a filled replica serves reads.
 const META_FILLED: &[u8] = b"filled";
+/// Key in the table's metadata that is present while the replica is an unfinished copy.
+const META_COPY: &[u8] = b"copy";
 /// Most records that one step settles. The maintenance task settles the rest.
 const SETTLE_KEYS_MAX: usize = 256;
 /// The WAL is purged once this many of its entries are durable in the table.
@@ -104,32 +109,6 @@ impl SyncHandle {
 
 /// Keys with their states, the base of the clock, and the key to resume from.
 pub(crate) type RecordsPage = (Vec<(Bytes, KeyState)>, Dots, Option<Bytes>);
-
-/// What all deltas of one write have in common.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct WriteMetadata {
-    pub(crate) timestamp: Timestamp,
-    pub(crate) expiry: Option<Timestamp>,
-    pub(crate) author: Author,
-}
-
-/// A write that its coordinator has assigned dots to and applied.
-pub(crate) struct LocalWrite {
-    /// Its dot; the first one if it has several deltas.
-    pub(crate) dot: Dot,
-    /// The dots of all its deltas.
-    pub(crate) dots: Dots,
-    /// Its encoded deltas.
-    pub(crate) deltas: Vec<Bytes>,
-    /// It folds earlier increments, so it must be synced before it is replicated, whatever `ack` was
-    /// requested.
-    pub(crate) folds: bool,
-    /// The key's state after the write.
-    pub(crate) state: KeyState,
-    /// Must be dropped before waiting for `synced`.
-    pub(crate) flush: PendingFlush,
-    pub(crate) synced: SyncHandle,
-}
 
 fn hints_of(key: &Bytes, deltas: &[(Dot, Bytes)], required_copies: u8) -> Vec<(Dot, Hint)> {
     let hint = |(dot, delta): &(Dot, Bytes)| {
@@ -184,6 +163,10 @@ struct State {
     filled: bool,
     /// Its range has ended.
     has_ended: bool,
+    /// See [`Replica::is_copy`].
+    is_copy: bool,
+    /// The transfers of its rows to successor ranges.
+    transfers: Vec<Transfer>,
     tree: HashTree,
     unsettled: UnsettledKeys<Bytes>,
     /// The key from which building the tree and `unsettled` continues; `None` once they are complete.
@@ -297,6 +280,7 @@ impl Replica {
                 self.settle_due(state, None, index, changes);
                 Ok(grew || !changes.is_empty())
             }
+            Step::BeginCopy => Ok(!std::mem::replace(&mut state.is_copy, true)),
             Step::Inherit { clock } => {
                 // Every key was inherited, so the whole clock can be merged.
                 let grew = state.clock.merge(&Clock::decode(clock)?);
@@ -304,7 +288,8 @@ impl Replica {
                     state.overlay.discard_pass();
                 }
                 self.settle_due(state, None, index, changes);
-                Ok(grew || !changes.is_empty())
+                let was_copy = std::mem::take(&mut state.is_copy);
+                Ok(grew || was_copy || !changes.is_empty())
             }
             Step::StoreHints { hints } => {
                 for (dot, hint) in hints {
@@ -628,6 +613,7 @@ impl Replica {
             entries.last().is_some_and(|entry| entry.index == index),
             "record and clock change atomically: rows are applied at their step's last WAL entry"
         );
+        self.mirror(state, &changes);
         self.table.apply(Position { term, index }, changes);
     }
 
@@ -668,116 +654,6 @@ impl Replica {
             Some(last) => last.wait().await,
             None => Ok(()),
         }
-    }
-
-    /// Plans a new write of a key from this replica's view, and applies it as one step.
-    pub(crate) fn write(
-        &self,
-        key: &Bytes,
-        plan_deltas: impl FnOnce(&KeyState, Actor, u64) -> Result<Vec<PlannedDelta>, EventualError>,
-        stamp: WriteMetadata,
-    ) -> Result<LocalWrite, EventualError> {
-        let mut guard = self.state.lock();
-        let state = &mut *guard;
-        self.check_not_ended(state)?;
-        let (before, committed) = self.load_row(state, key)?;
-        let view = self.view_of(state, &before, committed.clone());
-        let (deltas, folds) =
-            self.assign_dots(state, |last| plan_deltas(&view, self.actor, last), stamp)?;
-        let mut entries = Vec::new();
-        let (index, mut changes) = (state.index + 1 + u64::from(before.is_seed()), Vec::new());
-        let after = self.accept(state, key, &before, &deltas, index, &mut changes);
-        if before.is_seed() && after.is_some() {
-            self.write_seed(state, key.clone(), &before.record, &mut entries);
-        }
-        let encoded: Vec<Bytes> = deltas.iter().map(Delta::encode).collect();
-        let step = Step::Accept {
-            key: key.clone(),
-            deltas: encoded.clone(),
-        };
-        let (done, synced) = SyncHandle::pair();
-        self.write_step(state, &step, changes, &mut entries);
-        Ok(LocalWrite {
-            flush: self.appends.append_deferred(entries, done),
-            dot: self.first_dot(&deltas, state),
-            dots: deltas.iter().map(|delta| delta.dot).collect(),
-            deltas: encoded,
-            folds,
-            state: self.view_of(
-                state,
-                &Row::stored(after.unwrap_or(before.record)),
-                committed,
-            ),
-            synced,
-        })
-    }
-
-    /// Like `write`, on a stand-in: plans from the key's hints, and stores the write as hints that `required_copies`
-    /// primaries must receive.
-    pub(crate) fn write_hints(
-        &self,
-        key: &Bytes,
-        required_copies: u8,
-        plan_deltas: impl FnOnce(&KeyState, Actor, u64) -> Result<Vec<PlannedDelta>, EventualError>,
-        stamp: WriteMetadata,
-    ) -> Result<LocalWrite, EventualError> {
-        let mut guard = self.state.lock();
-        let state = &mut *guard;
-        self.check_not_ended(state)?;
-        let mut hinted_state = self.join_hints(state, key)?.unwrap_or_default();
-        let (deltas, folds) = self.assign_dots(
-            state,
-            |last| plan_deltas(&hinted_state, self.actor, last),
-            stamp,
-        )?;
-        let encoded: Vec<(Dot, Bytes)> = deltas
-            .iter()
-            .map(|delta| (delta.dot, delta.encode()))
-            .collect();
-        let mut hints = hints_of(key, &encoded, required_copies);
-        if is_planted(Bug::HintsNotStored) {
-            hints.clear();
-        }
-        let synced = self.commit(state, &Step::StoreHints { hints })?;
-        hinted_state.join_deltas(&deltas);
-        Ok(LocalWrite {
-            dot: self.first_dot(&deltas, state),
-            dots: deltas.iter().map(|delta| delta.dot).collect(),
-            deltas: encoded.into_iter().map(|(_, delta)| delta).collect(),
-            folds,
-            state: hinted_state,
-            flush: PendingFlush::default(),
-            synced,
-        })
-    }
-
-    /// Plans deltas given the last counter, and assigns their dots and timestamps. Also returns whether any
-    /// folds.
-    fn assign_dots(
-        &self,
-        state: &mut State,
-        plan: impl FnOnce(u64) -> Result<Vec<PlannedDelta>, EventualError>,
-        stamp: WriteMetadata,
-    ) -> Result<(Vec<Delta>, bool), EventualError> {
-        state.count.issue(|last| {
-            let planned = plan(*last)?;
-            let folds = planned.iter().any(|planned| planned.folds);
-            let deltas = planned.into_iter().map(|planned| {
-                *last += 1;
-                let dot = Dot::new(self.actor, *last);
-                Delta {
-                    author: stamp.author,
-                    ..planned.delta(dot, stamp.timestamp, stamp.expiry)
-                }
-            });
-            Ok((deltas.collect(), folds))
-        })
-    }
-
-    /// The first dot of a write. A write without deltas gets the last dot issued.
-    fn first_dot(&self, deltas: &[Delta], state: &State) -> Dot {
-        let first = deltas.first().map(|delta| delta.dot);
-        first.unwrap_or_else(|| Dot::new(self.actor, state.count.last()))
     }
 
     /// Waits until all changes so far are on disk.

@@ -1,28 +1,20 @@
-//! This node's replicas: opening them on first use, and inheriting state from ranges that have ended.
+//! This node's replicas: opening them on first use, and finding those whose range has ended or moved away.
 //!
-//! A `mixed` range that is split or merged leaves unabsorbed overlay rows and hints. Each node passes them to
-//! the successor ranges before those serve requests there, together with the clock and the replica's *filled*
-//! flag (it has every write that it acknowledged). Writes keep their dots and the node continues its counter,
-//! so no dot is issued twice.
-//!
-//! Not here: how a replica applies the inherited state (`replica`), and replica moves (`move_state`).
+//! Not here: what happens to them then (`succession`, `replica_moves`).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_types::RangeId;
 use quorate_types::limits::RANGE_ANCESTORS_MAX;
-use quorate_types::planted::{Bug, is_planted};
 use tokio::task::AbortHandle;
 
-use crate::anti_entropy::repair::Repairer;
-use crate::dependencies::{RangeEnd, RangePlacement};
+use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::node::Inner;
 use crate::replica::rows::range_of_store;
-use crate::replica::{InheritedState, OpenParams, Replica};
+use crate::replica::{OpenParams, Replica};
 
 /// How often to check for ranges that have ended or moved away. Deliberately out of step with other periodic
 /// tasks, because a replica cannot be removed while another task holds it.
@@ -41,6 +33,7 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
                 if inner.has_ended(range) {
                     inner.retire_ended_replica(&replica).await;
                 } else {
+                    inner.prepare_split(&replica).await;
                     drop(replica);
                     inner.remove_if_moved_away(range).await;
                 }
@@ -96,7 +89,7 @@ impl Inner {
     }
 
     /// Returns the replica of a range, opening it if necessary. The caller must hold `opening`.
-    fn get_or_open(&self, range: RangeId) -> Result<Arc<Replica>, EventualError> {
+    pub(crate) fn get_or_open(&self, range: RangeId) -> Result<Arc<Replica>, EventualError> {
         if let Some(replica) = self.replicas.read().get(&range) {
             return Ok(replica.clone());
         }
@@ -111,7 +104,7 @@ impl Inner {
         let is_initial_member = placement
             .as_ref()
             .is_some_and(|placement| placement.initial_primaries.contains(&self.node));
-        // If the catalog has forgotten the range, assume a log: only such ranges pass state to successors.
+        // If the catalog has forgotten the range, assume a log, with which replay keeps every row.
         let has_log = placement.as_ref().map_or_else(
             || self.placements.was_dropped(range),
             |placement| placement.has_log,
@@ -182,20 +175,6 @@ impl Inner {
         replicas
     }
 
-    /// Completes the inheritance of replicas that were opened before their ranges began to serve.
-    pub(crate) fn complete_inheritances(&self) {
-        let replicas = self.replicas_including_ended().into_iter();
-        let waiting = replicas.filter(|replica| !replica.has_inherited() && !replica.has_ended());
-        let ranges = waiting
-            .map(|replica| replica.range)
-            .chain(self.placements.begun());
-        for range in ranges.filter(|range| self.placements.place(*range).is_some()) {
-            if let Err(error) = self.replica(range) {
-                tracing::debug!(%range, %error, "range is not ready on this node yet");
-            }
-        }
-    }
-
     /// Whether a range has ended or was dropped.
     pub(crate) fn has_ended(&self, range: RangeId) -> bool {
         // Most ranges are being served, which is the cheap check.
@@ -207,148 +186,5 @@ impl Inner {
     pub(crate) fn has_ended_replicas(&self) -> bool {
         let ranges: Vec<RangeId> = self.replicas.read().keys().copied().collect();
         ranges.into_iter().any(|range| self.has_ended(range))
-    }
-
-    /// Makes a replica inherit this node's state of its ancestor ranges.
-    fn complete_inheritance(&self, successor: &Arc<Replica>) -> Result<(), EventualError> {
-        let Some(placement) = self.placements.place(successor.range) else {
-            // The range is waiting for another one to end, and must not serve requests yet.
-            return Ok(());
-        };
-        for range in &placement.ancestors {
-            let open_replica = self.replicas.read().get(range).cloned();
-            let former = match open_replica {
-                Some(former) => former,
-                // Nothing was written to it on this node, but its filled flag must still be passed on.
-                None if self.committed_state.ending(*range).is_some()
-                    && !self.move_state.was_inherited(*range) =>
-                {
-                    self.get_or_open(*range)?
-                }
-                None => continue,
-            };
-            self.pass_to_successors(&former)?;
-        }
-        successor.set_inherited();
-        Ok(())
-    }
-
-    /// Passes the remaining state of an ended range to its successors, and returns their IDs.
-    fn pass_to_successors(&self, former: &Arc<Replica>) -> Result<Vec<RangeId>, EventualError> {
-        if let Some(successors) = self.move_state.inherited_by(former.range) {
-            return Ok(successors);
-        }
-        let ending = self.committed_state.ending(former.range);
-        let has_all_parents = match ending {
-            // Other replicas have applied the range's end, and this node's log soon will.
-            Some(RangeEnd::Pending) => return Err(EventualError::Filling(former.range)),
-            // A merged range is complete only once it has inherited from both parents.
-            Some(RangeEnd::Merged(neighbour)) => self.move_state.was_inherited_filled(neighbour),
-            Some(RangeEnd::Split) | None => true,
-        };
-        let log_continues = ending.is_some();
-        let mut final_state = former.end()?;
-        if is_planted(Bug::SuccessorsWithoutRows) {
-            final_state.rows.clear();
-        }
-        if is_planted(Bug::SuccessorsWithoutHints) {
-            final_state.hints.clear();
-        }
-        let successors = self.placements.successors(former.range).into_iter();
-        let mut shares: BTreeMap<RangeId, InheritedState> = successors
-            .map(|successor| (successor, InheritedState::default()))
-            .collect();
-        for (key, state) in final_state.rows {
-            if let Some(successor) = self.placements.range_of(&key) {
-                shares.entry(successor).or_default().rows.push((key, state));
-            }
-        }
-        for (dot, hint) in final_state.hints {
-            if let Some(successor) = self.placements.range_of(&hint.key) {
-                shares.entry(successor).or_default().hints.push((dot, hint));
-            }
-        }
-        let successors: Vec<RangeId> = shares.keys().copied().collect();
-        let mut is_complete = true;
-        for (range, mut share) in shares {
-            let successor = self.get_or_open(range)?;
-            let placement = self.placements.place(range);
-            let is_primary =
-                placement.is_some_and(|placement| placement.holders.is_primary(self.node));
-            share.counter = final_state.counter;
-            // If the successor's log does not continue from the parent's here, it may know less than the
-            // clock claims until repair has filled this replica. A node that no longer holds the range marks
-            // its replica as filled, so that it hands over its rows.
-            let may_merge_clock = log_continues || is_primary && successor.is_filled();
-            share.clock = may_merge_clock.then(|| final_state.clock.clone());
-            let must_hand_off = !is_primary && !share.rows.is_empty();
-            share.filled =
-                final_state.filled && has_all_parents && (log_continues || must_hand_off);
-            is_complete &= may_merge_clock || !is_primary;
-            successor.inherit(share)?;
-        }
-        if is_complete {
-            let (counter, is_filled) = (final_state.counter, final_state.filled && log_continues);
-            self.move_state
-                .record_inherited(former.range, successors.clone(), counter, is_filled);
-        }
-        Ok(successors)
-    }
-
-    /// Makes the range's leader learn the inherited dots, including those of writes that now belong to other
-    /// ranges. Sessions contain these dots, and wait for a log that knows them.
-    async fn sync_with_leader(&self, range: RangeId) -> Result<(), EventualError> {
-        let placement = self.placements.place(range);
-        // A successor that has also ended passes its state on in turn.
-        if !placement.is_some_and(|placement| placement.holders.is_primary(self.node)) {
-            return Ok(());
-        }
-        let successor = self.replica(range)?;
-        let committed = self.committed_state.taken_in(range);
-        if committed.is_some_and(|(committed, _)| successor.clock().dots().is_subset(&committed)) {
-            return Ok(());
-        }
-        match self.committed_state.leader(range) {
-            Some(leader) if leader == self.node => Ok(()),
-            Some(leader) => Repairer::new(self)
-                .repair_with(&successor, leader)
-                .await
-                .map(drop),
-            None => Err(EventualError::NoRange(range)),
-        }
-    }
-
-    /// Passes the state of an ended range to its successors, and removes it once they have it on disk.
-    async fn retire_ended_replica(&self, former: &Arc<Replica>) {
-        let range = former.range;
-        if former.has_log() {
-            let passed = {
-                let _guard = self.opening.lock();
-                self.pass_to_successors(former)
-            };
-            let successors = match passed {
-                Ok(successors) => successors,
-                Err(error) => {
-                    tracing::debug!(%range, %error, "failed to pass state to successor ranges");
-                    return;
-                }
-            };
-            for successor in successors {
-                let open_replica = self.replicas.read().get(&successor).cloned();
-                let synced = open_replica.map(|successor| successor.sync_all());
-                let sync_result = match synced {
-                    Some(synced) => synced.wait().await,
-                    None => Ok(()),
-                };
-                if let Err(error) = sync_result.and(self.sync_with_leader(successor).await) {
-                    tracing::debug!(%range, %error, "failed to sync successor range");
-                    return;
-                }
-            }
-            if !self.move_state.was_inherited(range) {
-                return;
-            }
-        }
-        self.drop_replica(range).await;
     }
 }

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
+use quorate_storage::engine::RangeTable;
 use quorate_types::causal::{Clock, Record, settle};
 use quorate_types::{NodeId, RangeId, Timestamp};
 
@@ -98,6 +100,13 @@ impl EventualNode {
     pub fn has_inherited(&self, range: RangeId) -> bool {
         self.inner.placement(range).is_err()
             || !matches!(self.inner.replica(range), Err(EventualError::Filling(_)))
+    }
+
+    /// The table of an `eventual` range and the row interval of its records, if this node has them. Opens no
+    /// replica.
+    pub fn records_table(&self, range: RangeId) -> Option<(RangeTable, (Bytes, Bytes))> {
+        let replica = self.inner.replicas.read().get(&range).cloned()?;
+        (!replica.has_log()).then(|| replica.records_table())
     }
 
     /// The hash of this node's replica of a range; see [`RangeReport::hash`]. Reads no rows.

@@ -61,8 +61,10 @@ async fn unsupported_splits_report_the_reason() {
     let cluster = Cluster::start(1).await;
     let eventual = ["keyspace", "create", "e", "--mode", "eventual"];
     cluster.expect(0, &eventual).await;
+    let split = ["range", "split", "m", "--keyspace", "e"];
+    cluster.expect(0, &split).await;
     let refused = cluster
-        .expect(2, &["range", "split", "m", "--keyspace", "e"])
+        .expect(2, &["range", "merge", "m", "--keyspace", "e"])
         .await;
     assert!(refused.stderr.contains("mode eventual"), "{refused:?}");
     cluster.expect(0, &["range", "split", "m"]).await;

@@ -25,7 +25,7 @@ use quorate_types::{KeyInterval, Mode, NodeId, RangeId};
 
 use crate::catalog::splits::{
     check_can_split_or_merge, check_no_pending_move, check_not_changing, fixed_ranges_reason,
-    refused, truncate_ancestors, unsupported_reason,
+    refused, truncate_ancestors, unsupported_error, unsupported_reason,
 };
 use crate::catalog::version::{ClusterVersion, require_version};
 use crate::catalog::{CatalogError, CatalogView, RangeView, next_epoch};
@@ -59,8 +59,16 @@ pub fn with_merge(
     } else {
         fixed_ranges_reason
     };
-    if check_can_split_or_merge(existing, "merged", reason_against)?.mode == Mode::Mixed {
-        require_version(base, MIXED_MERGES_VERSION, "merges of ranges in mode mixed")?;
+    match check_can_split_or_merge(existing, "merged", reason_against)?.mode {
+        Mode::Strong => {}
+        Mode::Mixed => {
+            require_version(base, MIXED_MERGES_VERSION, "merges of ranges in mode mixed")?;
+        }
+        Mode::Eventual => {
+            let reason = "it is in mode eventual; `quorate export` and `quorate import` copy it to a \
+                          new keyspace";
+            return Err(unsupported_error(existing, "merged", reason));
+        }
     }
     let is_serving = |range: &&CatalogRange| range.keyspace == keyspace && range.parents.is_empty();
     let mut ranges = next.ranges.iter().filter(is_serving);

@@ -4,10 +4,10 @@
 //! quota, and is merged back into one range if it gets one later.
 
 use quorate_proto::internal as wire;
-use quorate_types::{KeyspaceOptions, Splitting};
+use quorate_types::{KeyspaceOptions, Mode, Splitting};
 
 use crate::catalog::splits::{has_quota, unsupported_reason};
-use crate::catalog::version::DEFAULT_SPLITS_VERSION;
+use crate::catalog::version::{DEFAULT_SPLITS_VERSION, EVENTUAL_SPLITS_VERSION};
 use crate::catalog::{CatalogView, KeyspaceView};
 
 /// The stored policy of a keyspace that is `auto` by default. Earlier releases read it as `by-hand`.
@@ -23,10 +23,11 @@ pub(crate) fn stored_policy(keyspace: &wire::CatalogKeyspace) -> (Splitting, boo
     }
 }
 
-/// Gives a new keyspace the default policy: `auto` if it can be split, unless it keeps no history, without
-/// which it could not be scanned across ranges.
+/// Gives a new keyspace the default policy: `auto` if it can be split, unless its log keeps no history,
+/// without which it could not be scanned across ranges.
 pub(crate) fn set_default_policy(next: &mut wire::Catalog, name: &str, options: &KeyspaceOptions) {
-    let is_auto = unsupported_reason(options).is_none() && !options.history.is_zero();
+    let scans_ranges = options.mode == Mode::Eventual || !options.history.is_zero();
+    let is_auto = unsupported_reason(options).is_none() && scans_ranges;
     let keyspace = next.keyspaces.iter_mut().find(|known| known.name == name);
     if let Some(keyspace) = keyspace.filter(|_| is_auto) {
         DEFAULT_AUTO.clone_into(&mut keyspace.split);
@@ -34,20 +35,27 @@ pub(crate) fn set_default_policy(next: &mut wire::Catalog, name: &str, options: 
 }
 
 impl CatalogView {
-    /// Whether the cluster splits a keyspace's large ranges now.
+    /// Whether the cluster splits a keyspace's large ranges now. A cache is not split, because each range
+    /// would evict keys at its equal share of the limit.
     pub fn splits_by_size(&self, keyspace: &KeyspaceView) -> bool {
+        let is_supported = keyspace.options.mode != Mode::Eventual
+            || self.cluster_version() >= EVENTUAL_SPLITS_VERSION && keyspace.evict_above_bytes == 0;
         keyspace.splitting == Splitting::Auto
+            && is_supported
             && !has_quota(&keyspace.options)
             && (!keyspace.is_auto_by_default || self.cluster_version() >= DEFAULT_SPLITS_VERSION)
     }
 
     /// Whether the cluster splits a keyspace's busy ranges now. By default it does not if every node has a
-    /// replica of every range: each node would still apply every write, in smaller batches.
+    /// replica of every range: each node would still apply every write, in smaller batches. The leader of an
+    /// `eventual` range does not see its load.
     pub fn splits_by_load(&self, keyspace: &KeyspaceView) -> bool {
         let nodes = self.nodes().iter();
         let nodes = nodes.filter(|node| !node.removed && !node.draining).count();
         let has_spare_node = nodes > usize::from(keyspace.options.replication);
-        self.splits_by_size(keyspace) && (has_spare_node || !keyspace.is_auto_by_default)
+        self.splits_by_size(keyspace)
+            && keyspace.options.mode != Mode::Eventual
+            && (has_spare_node || !keyspace.is_auto_by_default)
     }
 
     /// Whether a keyspace's ranges are being merged into one for its quotas, which are not enforced until then.
@@ -122,8 +130,7 @@ mod tests {
         assert!(!splits(&create(&plain, Some(Splitting::ByHand)), NAME).0);
         let stored_earlier = with_keyspace(&at_version(9), NAME, &plain).unwrap();
         assert!(!splits(&stored_earlier, NAME).0);
-        let changes: [fn(&mut KeyspaceOptions); 4] = [
-            |options| options.mode = Mode::Eventual,
+        let changes: [fn(&mut KeyspaceOptions); 3] = [
             |options| options.partitioning = Partitioning::Hash(4),
             |options| options.history = Duration::ZERO,
             |options| options.quota_bytes = Some(9),
@@ -133,6 +140,26 @@ mod tests {
             change(&mut options);
             assert!(!splits(&create(&options, None), NAME).0, "{options:?}");
         }
+    }
+
+    #[test]
+    fn eventual_keyspaces_split_by_size_unless_they_are_caches() {
+        let options = KeyspaceOptions {
+            mode: Mode::Eventual,
+            history: Duration::ZERO,
+            replication: 1,
+            ..KeyspaceOptions::default()
+        };
+        assert_eq!(splits(&create(&options, None), NAME), (true, false));
+        let mut chosen = create(&options, Some(Splitting::Auto));
+        let cache = Settings {
+            evict_above_bytes: Some(1 << 30),
+            ..Settings::default()
+        };
+        let cache = with_keyspace_altered(&chosen, NAME, &options, cache).unwrap();
+        assert_eq!(splits(&cache, NAME), (false, false));
+        chosen.settings = at_version(8).settings;
+        assert_eq!(splits(&chosen, NAME), (false, false));
     }
 
     #[test]

@@ -21,7 +21,7 @@ use quorate_types::{
 
 use crate::catalog::colocation::check_split_key;
 use crate::catalog::merges::{interval, parts_within};
-use crate::catalog::version::{ClusterVersion, require_version};
+use crate::catalog::version::{ClusterVersion, EVENTUAL_SPLITS_VERSION, require_version};
 use crate::catalog::{CatalogError, CatalogView, KeyspaceView, RANGES_MAX, RangeView, next_epoch};
 
 /// From this cluster version on, all nodes support splits.
@@ -98,9 +98,9 @@ pub(crate) fn started_successors(
 }
 
 impl KeyspaceView {
-    /// Whether the keyspace's mode and partitioning allow splits and merges.
+    /// Whether the keyspace's partitioning allows splits.
     pub fn supports_splits(&self) -> bool {
-        self.options.mode != Mode::Eventual && self.options.partitioning == Partitioning::Ordered
+        self.options.partitioning == Partitioning::Ordered
     }
 
     /// The ranges that now hold the keys of an ended range. Empty if it has not ended, or is no
@@ -194,8 +194,6 @@ pub(crate) fn fixed_ranges_reason(options: &KeyspaceOptions) -> Option<&'static 
 pub(crate) fn unsupported_reason(options: &KeyspaceOptions) -> Option<&'static str> {
     if options.api == Api::Etcd {
         Some("it serves etcd clients, which need a single revision counter")
-    } else if options.mode == Mode::Eventual {
-        Some("it is in mode eventual")
     } else if options.partitioning != Partitioning::Ordered {
         Some("it is hash-partitioned into a fixed number of ranges")
     } else {
@@ -203,7 +201,11 @@ pub(crate) fn unsupported_reason(options: &KeyspaceOptions) -> Option<&'static s
     }
 }
 
-fn unsupported_error(keyspace: &CatalogKeyspace, operation: &str, reason: &str) -> CatalogError {
+pub(crate) fn unsupported_error(
+    keyspace: &CatalogKeyspace,
+    operation: &str,
+    reason: &str,
+) -> CatalogError {
     let name = &keyspace.name;
     refused(format!(
         "ranges of keyspace `{name}` cannot be {operation}: {reason}"
@@ -282,8 +284,15 @@ pub fn with_split(
     let keyspace = keyspace.ok_or_else(missing)?;
     let options = check_can_split(keyspace)?;
     check_split_key(&keyspace.together, at)?;
-    if options.mode == Mode::Mixed {
-        require_version(base, MIXED_SPLITS_VERSION, "splits of ranges in mode mixed")?;
+    match options.mode {
+        Mode::Strong => {}
+        Mode::Mixed => {
+            require_version(base, MIXED_SPLITS_VERSION, "splits of ranges in mode mixed")?;
+        }
+        Mode::Eventual => {
+            let feature = "splits of ranges in mode eventual";
+            require_version(base, EVENTUAL_SPLITS_VERSION, feature)?;
+        }
     }
     check_no_pending_move(&parent)?;
     let is_inside = at > &parent.start[..] && (parent.end.is_empty() || at < &parent.end[..]);
@@ -517,7 +526,7 @@ mod tests {
         let reason =
             |options: KeyspaceOptions| split(&catalog(&options), "m").unwrap_err().to_string();
         let with_mode = |mode| KeyspaceOptions { mode, ..options() };
-        assert!(reason(with_mode(Mode::Eventual)).contains("mode eventual"));
+        assert!(reason(with_mode(Mode::Eventual)).contains("upgrade"));
         assert!(reason(with_mode(Mode::Mixed)).contains("upgrade"));
         let limited = KeyspaceOptions {
             quota_bytes: Some(1 << 20),

@@ -97,6 +97,8 @@ pub const CONTEXT_SOURCE_VERSION: ClusterVersion = ClusterVersion(9);
 pub const WHOLE_COUNTERS_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes lift a keyspace's quotas while its ranges are merged for them.
 pub const DEFAULT_SPLITS_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on all nodes can copy an `eventual` range to its successors.
+pub const EVENTUAL_SPLITS_VERSION: ClusterVersion = ClusterVersion(9);
 
 impl CatalogView {
     /// The cluster version. Features of higher versions must not be used yet.

@@ -103,6 +103,7 @@ fn eventual_class(request: &EventualRequest) -> Class {
             | Eventual::TreeKeys(_)
             | Eventual::ClockMerge(_)
             | Eventual::StartsAsked(_)
+            | Eventual::SplitStatus(_)
             | Eventual::Chunk(_)
             | Eventual::NextChunk(_)
             | Eventual::RepairNow(_),

@@ -86,6 +86,7 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
             let pause = inner.options.repair_interval;
             Repairer::new(&inner).compare_all().await;
             inner.prepare_merges().await;
+            inner.close_foreign_dots().await;
             if closed.elapsed() >= inner.options.close_interval {
                 inner.close_all().await;
                 closed = Instant::now();

@@ -73,7 +73,8 @@ impl Inner {
         }
     }
 
-    fn is_responsible(&self, replica: &Replica, placement: &RangePlacement) -> bool {
+    /// Whether this node is the one that closes dots in a range.
+    pub(crate) fn is_responsible(&self, replica: &Replica, placement: &RangePlacement) -> bool {
         if replica.has_log() {
             self.committed_state.leader(replica.range) == Some(self.node)
         } else {

@@ -213,7 +213,7 @@ impl Inner {
     async fn trim(&self, replica: &Replica, may_start_pass: bool) {
         if replica.overlay_rows() > 0 {
             let placement = self.placement(replica.range);
-            replica.set_ending(placement.is_ok_and(|placement| placement.is_ending));
+            replica.set_ending(placement.is_ok_and(|placement| placement.is_ending()));
         }
         loop {
             match replica.trim(may_start_pass) {

@@ -42,8 +42,11 @@ impl Inner {
 }
 
 impl EventualNode {
-    /// Whether this node's overlay is small enough for the range to end.
+    /// Whether the range may end: this node's overlay is small enough, or an `eventual` range has been copied.
     pub fn is_drained(&self, range: RangeId) -> bool {
+        if self.inner.placement(range).is_ok_and(|it| !it.has_log) {
+            return self.inner.is_copied_everywhere(range);
+        }
         let replica = self.inner.replicas.read().get(&range).cloned();
         replica.is_none_or(|replica| {
             replica.set_ending(true);

@@ -16,7 +16,7 @@
 //! replica of the other still lacks. If there are any, the old dots include a marker that neither log knows.
 //! Closing it repairs and absorbs both ranges.
 //!
-//! Not here: the counter (`replica::dot_counter`), and what the merged range inherits (`replica_registry`).
+//! Not here: the counter (`replica::dot_counter`), and what the merged range inherits (`succession`).
 
 use std::sync::Arc;
 use std::time::Duration;

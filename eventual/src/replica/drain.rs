@@ -1,5 +1,5 @@
 //! How long a range waits for its overlay to drain before it ends. The remaining rows are passed to the
-//! successors in one piece, in memory. Not here: throttling writes meanwhile (`draining`).
+//! successors, which serve no eventual requests until then. Not here: throttling writes meanwhile (`draining`).
 
 use std::time::Duration;
 

@@ -119,6 +119,12 @@ impl Hints {
         self.by_key.keys()
     }
 
+    /// The first key at or after `from` that has hints.
+    pub fn first_key_from(&self, from: &Bytes) -> Option<&Bytes> {
+        let mut keys = self.by_key.range::<Bytes, _>(from..);
+        keys.next().map(|(key, _)| key)
+    }
+
     /// The hints of a key.
     pub fn by_key(&self, key: &[u8]) -> Vec<Dot> {
         let dots = self.by_key.get(key);

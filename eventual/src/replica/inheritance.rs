@@ -1,42 +1,21 @@
-//! The state that a replica leaves when its range ends, and how the successors' replicas inherit it.
+//! The successor's side of a transfer: receives the rows of an ancestor range, and then its clock.
 //!
-//! Not here: which successor gets what, and when (`replica_registry`).
+//! Not here: reading the ancestor's rows (`transfer`), and which successor gets them when (`succession`).
 
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use quorate_types::causal::{Actor, Clock, Dot, Dots, KeyState, Record};
+use quorate_types::causal::{Actor, Clock, Dots, KeyState, Record};
 
-use super::{Replica, SyncHandle};
+use super::{Replica, State, SyncHandle};
 use crate::error::EventualError;
-use crate::replica::log_entry::{Hint, Step};
+use crate::replica::log_entry::Step;
 use crate::replica::rows::RowKeys;
 
-/// A replica's whole state when its range ended.
-pub(crate) struct FinalState {
-    /// The encoded clock.
-    pub(crate) clock: Bytes,
-    /// It had every write that it had acknowledged.
-    pub(crate) filled: bool,
-    /// The last counter that this incarnation has issued.
-    pub(crate) counter: u64,
-    /// The overlay rows, as keys with encoded states.
-    pub(crate) rows: Vec<(Bytes, Bytes)>,
-    pub(crate) hints: Vec<(Dot, Hint)>,
-}
-
-/// The part of that state that one successor inherits.
-#[derive(Default)]
-pub(crate) struct InheritedState {
-    pub(crate) rows: Vec<(Bytes, Bytes)>,
-    pub(crate) hints: Vec<(Dot, Hint)>,
-    /// The parent's encoded clock, if the successor may merge it: normally when its log continues from the
-    /// parent's.
-    pub(crate) clock: Option<Bytes>,
-    /// Whether the successor becomes filled.
-    pub(crate) filled: bool,
-    /// The counter from which this incarnation continues.
-    pub(crate) counter: u64,
+/// The dots of a state's values that the eventual store wrote.
+pub(super) fn eventual_values(state: &KeyState) -> Dots {
+    let dots = state.live().map(|(dot, _)| *dot);
+    dots.collect::<Dots>().without_actor(Actor::LOG)
 }
 
 impl Replica {
@@ -49,39 +28,16 @@ impl Replica {
         self.has_inherited.store(true, Ordering::Release);
     }
 
-    /// Whether its range has ended, so that it accepts no more changes.
-    pub(crate) fn has_ended(&self) -> bool {
-        self.state.lock().has_ended
+    /// Whether it is an unfinished copy of an ancestor. Its records mean nothing without the ancestor's clock,
+    /// so only the transfer may change them.
+    pub(crate) fn is_copy(&self) -> bool {
+        self.state.lock().is_copy
     }
 
-    /// Stops accepting changes, and returns the replica's state.
-    ///
-    /// # Errors
-    /// [`EventualError`] if a row cannot be read.
-    pub(crate) fn end(&self) -> Result<FinalState, EventualError> {
-        let mut state = self.state.lock();
-        state.has_ended = true;
-        self.flush_appends();
-        let mut rows = Vec::new();
-        self.for_each_row(self.rows.records_from(&[]), |row, version| {
-            let record = Record::decode(&version.value)?;
-            rows.push((RowKeys::key_of(&row), record.state(&state.clock).encode()));
-            Ok(())
-        })?;
-        let mut hints = Vec::new();
-        self.for_each_row(self.rows.hints(), |row, version| {
-            let dot = RowKeys::dot_of(&row).ok_or(EventualError::CorruptRow("hint key"))?;
-            let hint = Hint::decode(version.value).ok_or(EventualError::CorruptRow("hint"))?;
-            hints.push((dot, hint));
-            Ok(())
-        })?;
-        Ok(FinalState {
-            clock: state.clock.encode(),
-            filled: state.filled,
-            counter: state.count.last(),
-            rows,
-            hints,
-        })
+    /// Whether it has no state of its own, so that an ancestor's records can be copied to it unchanged.
+    pub(crate) fn is_blank(&self) -> bool {
+        let state = self.state.lock();
+        state.is_copy || state.index == 0 && !state.filled
     }
 
     /// Whether the range has a Raft log of which this node has no replica.
@@ -91,138 +47,89 @@ impl Replica {
             .is_some_and(|it| it.taken_in(self.range).is_none())
     }
 
-    /// Whether this replica has already held a parent's row and trimmed it.
-    fn was_trimmed(
+    /// Whether this replica, whose clock has the dots `known`, has already held a parent's row and trimmed it.
+    pub(super) fn was_trimmed(
         &self,
-        clock: &Clock,
+        known: &Dots,
         key: &[u8],
-        row: &Bytes,
+        row: &KeyState,
         inherits_clock: bool,
     ) -> Result<bool, EventualError> {
-        let known = clock.dots();
         if known.is_empty() || self.row(key)?.is_stored {
             return Ok(false);
         }
-        let row = KeyState::decode(row)?;
-        let values = row
-            .live()
-            .map(|(dot, _)| *dot)
-            .collect::<Dots>()
-            .without_actor(Actor::LOG);
+        let values = eventual_values(row);
         // A delete's dot is only in the row's context, among the dots of the parent's other keys. Those are known
-        // only if the parent's clock is inherited. Otherwise the clock has grown through use, and a replica is
-        // used only after it has inherited all rows.
+        // only if the parent's clock is inherited. Otherwise the clock has grown through values, and those
+        // arrive only after all deletes.
         if values.is_empty() && inherits_clock {
             return Ok(row.context().without_actor(Actor::LOG).is_subset(known));
         }
         Ok(values.is_subset(known))
     }
 
-    /// Inherits state from another replica on this node. The clock is merged last, as in a repair, so that it
-    /// never covers a row that is missing.
+    /// Applies steps with one WAL append, without waiting for it.
     ///
     /// # Errors
-    /// [`EventualError`] if the committed state is not available yet; nothing is inherited then.
-    pub(crate) fn inherit(&self, inherited: InheritedState) -> Result<(), EventualError> {
+    /// The error of the first step that fails. The steps before it are applied.
+    pub(super) fn receive(&self, steps: &[Step]) -> Result<(), EventualError> {
+        let (mut state, mut entries) = (self.state.lock(), Vec::new());
+        let staged = steps.iter().try_for_each(|step| {
+            entries.extend(self.stage_step(&mut state, step)?);
+            Ok(())
+        });
+        if !entries.is_empty() {
+            self.appends.append(entries, Box::new(|_| {}));
+        }
+        staged
+    }
+
+    /// Completes a transfer from `parent`. The clock is merged last, as in a repair, so that it never covers a
+    /// row that is missing. The dot counter continues from the parent's.
+    pub(super) fn inherit(
+        &self,
+        parent: &State,
+        inherits_clock: bool,
+        becomes_filled: bool,
+    ) -> Result<(), EventualError> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        state.count.skip_to(inherited.counter);
-        let (mut steps, lacks_log) = (Vec::new(), self.lacks_log());
-        let inherits_clock = inherited.clock.is_some();
-        for (key, row) in inherited.rows {
-            self.committed(&key)?;
-            // A parent may pass on its rows repeatedly. Without committed values to seed a trimmed row with,
-            // the clock would mark its values as deleted.
-            if !(lacks_log && self.was_trimmed(&state.clock, &key, &row, inherits_clock)?) {
-                steps.push(Step::Join { key, state: row });
-            }
+        state.count.skip_to(parent.count.last());
+        let mut steps = Vec::from_iter(inherits_clock.then(|| Step::Inherit {
+            clock: parent.clock.encode(),
+        }));
+        if state.is_copy {
+            state.visible.continue_from(&parent.visible);
         }
-        let (keys, mut entries) = self.join_committed(state, inherits_clock)?;
-        if !inherited.hints.is_empty() {
-            steps.push(Step::StoreHints {
-                hints: inherited.hints,
-            });
+        if becomes_filled {
+            // A crash may cut off the second step. A copy is then made again, but must not end up unfilled.
+            let position = if state.is_copy { 0 } else { steps.len() };
+            steps.insert(position, Step::Filled);
         }
-        steps.extend(inherited.clock.map(|clock| Step::Inherit { clock }));
-        steps.extend(inherited.filled.then_some(Step::Filled));
-        for step in steps {
-            entries.extend(self.stage_step(state, &step)?);
+        let mut overlay_keys = Vec::new();
+        if self.has_log() && inherits_clock {
+            (overlay_keys, _) = self.join_committed(state, false)?;
         }
-        let _: SyncHandle = self.finish_clock_growth(state, keys, entries);
-        Ok(())
+        let mut entries = Vec::new();
+        let staged = steps.iter().try_for_each(|step| {
+            entries.extend(self.stage_step(state, step)?);
+            Ok(())
+        });
+        let _: SyncHandle = self.finish_clock_growth(state, overlay_keys, entries);
+        staged
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use std::path::Path;
-    use std::sync::Arc;
-
-    use quorate_storage::disk::SimDisk;
-    use quorate_storage::engine::{Engine, EngineOptions};
-    use quorate_storage::log::{LogIdentity, LogOptions, NodeLog};
-    use quorate_types::causal::Value;
-    use quorate_types::{Author, RangeId, Timestamp};
-
-    use super::*;
-    use crate::dependencies::NoLogs;
-    use crate::replica::OpenParams;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_replica_without_its_log_does_not_hand_off_trimmed_rows_as_deletes() {
-        let disk = Arc::new(SimDisk::new());
-        let identity = LogIdentity {
-            cluster: [7; 16],
-            node: 1,
-        };
-        let log = NodeLog::open(
-            disk.clone(),
-            Path::new("/log"),
-            identity,
-            LogOptions::small(1 << 20),
-        )
-        .unwrap();
-        let engine = Engine::open(disk, Path::new("/engine"), EngineOptions::default()).unwrap();
-        let params = OpenParams {
-            range: RangeId(2),
-            actor: Actor { disk: 1, start: 1 },
-            is_initial_member: false,
-            counter: 0,
-            committed_state: Some(Arc::new(NoLogs)),
-        };
-        let replica = Replica::open(params, &log, &engine).unwrap();
-        let dot = |counter| Dot::new(Actor { disk: 2, start: 1 }, counter);
-        let row = |key: &'static str, counter| {
-            let value = Value {
-                payload: "value".into(),
-                timestamp: Timestamp(1),
-                expiry: None,
-                author: Author::NONE,
-            };
-            (
-                Bytes::from(key),
-                KeyState::new([(dot(counter), value)], Dots::new()).encode(),
-            )
-        };
-        // After trimming, only the clock knows the first write.
-        replica.state.lock().clock = Clock::from_dots([dot(1)].into_iter().collect());
-        // The context of a delete also has the dots of keys that went to another successor.
-        let deleted = KeyState::new([], [dot(1), dot(3)].into_iter().collect()).encode();
-        let rows = vec![
-            row("trimmed", 1),
-            row("new", 2),
-            ("deleted".into(), deleted),
-        ];
-        replica
-            .inherit(InheritedState {
-                rows,
-                ..InheritedState::default()
-            })
-            .unwrap();
-        let rows = replica.end().unwrap().rows.into_iter();
-        let values: Vec<_> = rows
-            .map(|(key, row)| (key, KeyState::decode(&row).unwrap().live().len()))
-            .collect();
-        assert_eq!(values, [(Bytes::from("new"), 1)]);
+    /// Empties and completes a copy whose ancestor is not on this node. An ancestor is removed only after its
+    /// successors are complete on disk, so it had no synced writes.
+    ///
+    /// # Errors
+    /// [`EventualError`] if a row cannot be read.
+    pub(crate) fn complete_empty_copy(&self) -> Result<(), EventualError> {
+        self.for_each_row(self.rows.records_from(&[]), |row, _| {
+            let (key, record) = (RowKeys::key_of(&row), Record::default().encode());
+            self.receive(&[Step::Seed { key, record }])
+        })?;
+        let clock: Bytes = Clock::default().encode();
+        self.receive(&[Step::Inherit { clock }])
     }
 }

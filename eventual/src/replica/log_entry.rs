@@ -25,6 +25,8 @@ const EXPIRE_WHOLE_COUNTERS: u8 = 14;
 const FIRST_FRAGMENT: u8 = 15;
 /// The next bytes of such a step.
 const FRAGMENT: u8 = 16;
+/// Written from cluster version 9 on.
+const BEGIN_COPY: u8 = 17;
 /// Size of the kind and the length in a first fragment.
 const FRAGMENT_HEADER_BYTES: usize = 9;
 
@@ -64,7 +66,9 @@ pub enum Step {
         /// The encoded clock.
         clock: Bytes,
     },
-    /// In a `mixed` range, merges the clock of an ancestor range, after all its rows were inherited.
+    /// In an `eventual` range, marks the replica as an unfinished copy of an ancestor range, until `Inherit`.
+    BeginCopy,
+    /// Merges the clock of an ancestor range, after all its rows were inherited.
     Inherit {
         /// The encoded clock.
         clock: Bytes,
@@ -88,7 +92,7 @@ pub enum Step {
     },
     /// A new primary has been filled and may serve reads.
     Filled,
-    /// In a `mixed` range, creates a key's overlay row from its committed state.
+    /// Sets a key's record: a new overlay row from the committed state, or a copy of an ancestor's record.
     Seed {
         /// The encoded key.
         key: Bytes,
@@ -307,6 +311,7 @@ impl Step {
                 to.put_u8(DELETE_HINTS);
                 put_dots(&mut to, dots);
             }
+            Step::BeginCopy => to.put_u8(BEGIN_COPY),
             Step::Filled => to.put_u8(FILLED),
             Step::Seed { key, record } => {
                 to.put_u8(SEED);
@@ -376,6 +381,7 @@ impl Step {
             DELETE_HINTS => Step::DeleteHints {
                 dots: take_list(&mut from, take_dot)?,
             },
+            BEGIN_COPY => Step::BeginCopy,
             FILLED => Step::Filled,
             SEED => Step::Seed {
                 key: take_bytes(&mut from)?,
@@ -436,6 +442,7 @@ mod tests {
         };
         let (key, other) = (Bytes::from_static(b"key"), Bytes::from_static(b"other"));
         let steps = [
+            Step::BeginCopy,
             Step::Accept {
                 key: key.clone(),
                 deltas: vec![other.clone(), other.clone()],

@@ -8,7 +8,7 @@ use quorate_storage::engine::Change;
 use quorate_types::Timestamp;
 use quorate_types::causal::{Clock, Record, effective_expiries, expire, expire_whole_counters};
 
-use super::{META_CLOCK, META_FILLED, PURGE_ENTRIES, Replica, State, first_expiry};
+use super::{META_CLOCK, META_COPY, META_FILLED, PURGE_ENTRIES, Replica, State, first_expiry};
 use crate::error::EventualError;
 use crate::replica::log_entry::Step;
 use crate::replica::rows::RowKeys;
@@ -113,6 +113,10 @@ impl Replica {
             self.table.freeze(vec![
                 (Bytes::from_static(META_CLOCK), Some(state.clock.encode())),
                 (Bytes::from_static(META_FILLED), Some(filled)),
+                (
+                    Bytes::from_static(META_COPY),
+                    state.is_copy.then(Bytes::new),
+                ),
             ]);
         }
         let durable = self.table.durable().map_or(0, |position| position.index);

@@ -15,7 +15,7 @@ use super::append_buffer::AppendBuffer;
 use super::dot_counter::DotCounter;
 use super::overlay::Overlay;
 use super::visible::VisibleWindow;
-use super::{META_CLOCK, META_FILLED, Replica, State, record_hash};
+use super::{META_CLOCK, META_COPY, META_FILLED, Replica, State, record_hash};
 use crate::dependencies::CommittedState;
 use crate::error::EventualError;
 use crate::replica::hints::Hints;
@@ -80,6 +80,8 @@ impl Replica {
                 index: table.durable().map_or(0, |position| position.index),
                 filled,
                 has_ended: false,
+                is_copy: table.meta(META_COPY)?.is_some(),
+                transfers: Vec::new(),
                 tree: HashTree::default(),
                 unsettled: UnsettledKeys::default(),
                 tree_build_cursor: Some(Bytes::new()),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_storage::engine::{ScanPage, ScanRequest, Version};
+use quorate_storage::engine::{RangeTable, ScanPage, ScanRequest, Version};
 use quorate_types::Timestamp;
 use quorate_types::causal::{Clock, Delta, Dot, Dots, KeyState, Record};
 
@@ -17,7 +17,7 @@ use crate::replica::tree::{HashTree, Sum, hash_of};
 /// Most rows read at once, possibly while writers wait.
 const PAGE_ROWS_MAX: usize = 512;
 /// Most bytes read at once.
-const PAGE_BYTES_MAX: usize = 1 << 20;
+pub(super) const PAGE_BYTES_MAX: usize = 1 << 20;
 /// Most keys in one expiry step.
 const EXPIRED_KEYS_MAX: usize = 256;
 
@@ -128,6 +128,11 @@ impl Replica {
             bytes_max: PAGE_BYTES_MAX,
             keys_only: false,
         })?)
+    }
+
+    /// The table, and the interval of the rows in it that are records.
+    pub(crate) fn records_table(&self) -> (RangeTable, (Bytes, Bytes)) {
+        (self.table.clone(), self.rows.records_from(&[]))
     }
 
     /// Calls `visit` for every row of an interval, page by page.

@@ -38,7 +38,9 @@ impl SalvagedRange {
             counter: 0,
             committed_state: has_log.then(|| Arc::new(NoLogs) as Arc<dyn CommittedState>),
         };
-        Ok(Some(SalvagedRange(Replica::open(params, log, engine)?)))
+        let replica = Replica::open(params, log, engine)?;
+        // The ancestor that an unfinished copy comes from is still on the disk.
+        Ok((!replica.is_copy()).then_some(SalvagedRange(replica)))
     }
 
     /// A page of the encoded keys that have a record, starting at `from`, and the key to resume from. The

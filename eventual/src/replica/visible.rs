@@ -93,6 +93,18 @@ impl Default for VisibleWindow {
 }
 
 impl VisibleWindow {
+    /// Continues the window of a range that has split, so that its positions stay valid in this successor.
+    pub(super) fn continue_from(&mut self, parent: &VisibleWindow) {
+        self.is_enabled |= parent.is_enabled;
+        self.last_unsubscribed_at = Instant::now();
+        (self.writes, self.bytes, self.end) = (parent.writes.clone(), parent.bytes, parent.end);
+        self.wake_subscribers();
+    }
+
+    pub(super) fn wake_subscribers(&self) {
+        self.changed.send_replace(self.end);
+    }
+
     /// The dots of a step that are new to a record, excluding those of the log. If the window is off, only
     /// counts the step and returns `None`.
     pub(super) fn new_dots(
@@ -129,7 +141,7 @@ impl VisibleWindow {
             };
             self.bytes -= oldest.bytes();
         }
-        self.changed.send_replace(self.end);
+        self.wake_subscribers();
     }
 
     fn read(
@@ -218,7 +230,7 @@ impl VisibleSubscriber {
         }
     }
 
-    /// Returns once there are writes that the last read did not examine.
+    /// Returns once there are writes that the last read did not examine, or the range has ended.
     pub async fn changed(&mut self) {
         if self.changed.changed().await.is_err() {
             std::future::pending().await

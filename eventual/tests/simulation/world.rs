@@ -104,7 +104,8 @@ impl Placements for Catalog {
             expires_whole_counters: policy.has_counters(),
             has_log: false,
             ancestors: Vec::new(),
-            is_ending: false,
+            keys: quorate_types::KeyInterval::default(),
+            successors: Vec::new(),
             merge: None,
         }))
     }

@@ -6,6 +6,7 @@ pub(crate) mod key_view;
 pub(crate) mod ladder;
 mod pages;
 pub(crate) mod raft_adapter;
+mod split_retries;
 pub(crate) mod typed;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +23,7 @@ use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::causal::{Context as Seen, Dot, Dots, KeyState, Update};
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{
-    ConflictPolicy, Effect, Mode, NodeId, Operation, RangeId, Revision, Timestamp, boxed_future,
+    ConflictPolicy, Mode, NodeId, Operation, RangeId, Revision, Timestamp, boxed_future,
 };
 use tokio::time::Instant;
 
@@ -42,8 +43,6 @@ use crate::routing::coordinator_choice::Quorum;
 use crate::strong::session::{Session, Views, describe_missing};
 use crate::{metrics, planted_bugs};
 
-/// Pause before a write is retried on a successor range.
-const SUCCESSOR_RETRY_PAUSE: Duration = Duration::from_millis(5);
 /// Maximum number of operations of one batch that run at a time.
 const BATCH_CONCURRENCY_MAX: usize = 64;
 /// The number of sequence numbers that are reserved for the operations of one batch.
@@ -273,45 +272,6 @@ impl Gateway {
         let bytes = request.key.len() + request.update.value_bytes();
         let throttled = self.node().throttle_write(bytes, context.deadline).await;
         throttled.map_err(|full| GatewayError::memory_full(full.limit_bytes))
-    }
-
-    /// Writes, and retries if the range is split or merged meanwhile. The retry must happen here, because
-    /// only this node knows which dot it gave the write.
-    pub(crate) async fn write_through_splits(
-        &self,
-        mut request: WriteRequest,
-        context: &Context,
-    ) -> Result<WriteResult, EventualError> {
-        // The error of an attempt that a range may have accepted before it ended.
-        let mut lost: Option<EventualError> = None;
-        loop {
-            let error = match self.eventual().write(&request).await {
-                Ok(done) => return Ok(done),
-                Err(error) => error,
-            };
-            let catalog = self.node().catalog();
-            let found = catalog.range(request.range);
-            let lineage = found.map(|(_, range)| &range.lineage);
-            // The range is a successor that is not open on this node yet.
-            let is_opening = matches!(error, EventualError::Filling(_))
-                && lineage.is_some_and(|lineage| !lineage.parents.is_empty());
-            // A range's table ends shortly before this node's routing reflects that.
-            let is_ending = matches!(error, EventualError::NoRange(_))
-                && lineage.is_some_and(|lineage| lineage.is_changing());
-            let should_retry = is_opening || is_ending || self.has_ended(request.range);
-            let error = match lost.take() {
-                Some(lost) if error.effect() == Effect::None => lost,
-                _ => error,
-            };
-            if !should_retry || context.is_expired() {
-                return Err(error);
-            }
-            lost = Some(error).filter(|error| error.effect() != Effect::None);
-            if let Some(range) = catalog.range_of(&request.key) {
-                request.range = range.id;
-            }
-            tokio::time::sleep(SUCCESSOR_RETRY_PAUSE).await;
-        }
     }
 
     /// The result of a write. `shown` is the dot of a value that its context covers.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::RwLock;
 use quorate_cluster::catalog::{CatalogView, RangeView};
 use quorate_cluster::clock_offsets::exceeds_max_offset;
@@ -22,7 +23,7 @@ use quorate_proto::internal::{
 use quorate_proto::v1::EventualStatus;
 use quorate_raft::machine::ApplyOutcome;
 use quorate_raft::{EventualHandler, EventualResponder, Group, RaftNode};
-use quorate_storage::engine::{IndexPage, IndexRequest, ScanRequest};
+use quorate_storage::engine::{IndexPage, IndexRequest, RangeTable, ScanRequest};
 use quorate_types::causal::{Dots, KeyState};
 use quorate_types::{Mode, NodeId, RangeId, Revision, Ring, Task, Timestamp};
 use tokio::time::Instant;
@@ -454,6 +455,7 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
                 regions: regions.clone(),
             };
             let placement = RangePlacement {
+                keys: range.interval.clone(),
                 holders,
                 // An initial member that has since lost its disk must be filled like a new replica.
                 initial_primaries: (range.replicas.iter().copied())
@@ -466,7 +468,7 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
                 expires_whole_counters: catalog.expires_whole_counters(keyspace.options.conflict),
                 has_log: keyspace.options.mode == Mode::Mixed,
                 ancestors: range.lineage.ancestors.clone(),
-                is_ending: !range.lineage.successors.is_empty(),
+                successors: range.lineage.successors.clone(),
                 merge: merge_progress(catalog, range),
             };
             cache
@@ -584,6 +586,10 @@ impl EventualHandler for PeerRequestHandler {
     fn is_drained(&self, range: RangeId) -> bool {
         let eventual = self.0.upgrade();
         eventual.is_none_or(|eventual| eventual.is_drained(range))
+    }
+
+    fn records_table(&self, range: RangeId) -> Option<(RangeTable, (Bytes, Bytes))> {
+        self.0.upgrade()?.records_table(range)
     }
 
     fn has_handed_over(&self, range: RangeId) -> bool {

@@ -57,7 +57,8 @@ impl Gateway {
         let is_replica = range.replicas.contains(&local_id);
         let size = quorum.size(range.replicas.len());
         // A new replica that is cut off from another one cannot be filled, and does not count until it is.
-        let is_unfilled = self.has_relayed_replica(range) && !self.eventual().is_filled(range.id);
+        let is_unfilled = self.has_relayed_replica(range) && !self.eventual().is_filled(range.id)
+            || !range.lineage.ancestors.is_empty() && self.eventual().is_copying(range.id);
         let is_suitable = is_replica && !is_unfilled && !node.is_disk_slow(local_id);
         if is_suitable && (size == 1 || range.replicas.iter().all(|it| node.is_healthy(*it))) {
             return Vec::new();

@@ -18,7 +18,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::watch_server::Watch;
 use quorate_raft::EventPosition;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{RangeId, Revision};
+use quorate_types::{NodeId, RangeId, Revision};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
 use tonic::{Response, Status};
@@ -227,7 +227,9 @@ impl WatchTask {
                 match page {
                     // Reported uncommitted writes are tracked by range ID, so the watch cannot continue. A
                     // client that reconnects receives everything that was committed since.
-                    Err(GatewayError::RangeEnded { range, .. }) if self.spec.tentative => {
+                    Err(GatewayError::RangeEnded { range, .. })
+                        if self.spec.tentative && !self.spec.is_eventual =>
+                    {
                         break Err(GatewayError::RangeMoved { range });
                     }
                     Err(error @ GatewayError::RangeEnded { .. }) => {
@@ -278,11 +280,21 @@ impl WatchTask {
                 .iter()
                 .filter(|successor| successor.position.is_none())
                 .count();
-            self.tentative_positions
-                .extend(successors.iter().map(|_| None));
+            // Only a keyspace without a log gets here with such a position, and its ranges do not merge.
+            let (parent, position) = (self.ranges[index].range, self.tentative_positions[index]);
+            for successor in &successors {
+                self.tentative_positions.push(position);
+                if let Some(position) = position {
+                    self.uncommitted.continue_in(parent, successor.range);
+                    let source = NodeId(position.actor.disk);
+                    self.gateway.record_served_by(successor.range, source);
+                }
+            }
             self.ranges.extend(successors);
         }
-        self.advanced.extend(first..self.ranges.len());
+        if !self.spec.is_eventual {
+            self.advanced.extend(first..self.ranges.len());
+        }
         first..self.ranges.len()
     }
 

@@ -3,6 +3,8 @@
 //!
 //! `uncommitted` tracks which of them a client has already received.
 
+use std::time::Duration;
+
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_eventual::{VisiblePosition, VisibleSubscriber, VisibleWrite};
 use quorate_proto::internal as wire;
@@ -18,6 +20,10 @@ use super::events::{Page, PageRequest, RangeRead, user_key};
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::key::KeyRef;
+
+/// Maximum time that a request waits for this node to finish copying a range that has split.
+const COPY_WAIT_MAX: Duration = Duration::from_secs(1);
+const COPY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The part of a page request that concerns tentative events.
 #[derive(Clone, Debug)]
@@ -224,16 +230,29 @@ impl Gateway {
         request: &PageRequest,
         until: Instant,
     ) -> Result<Page, GatewayError> {
-        let moved = GatewayError::RangeMoved { range: range.id };
-        if !range.replicas.contains(&self.node_id()) {
-            return Err(moved);
+        let moved = || GatewayError::RangeMoved { range: range.id };
+        // After a split, the successors have the range's window.
+        let serves = || self.node().catalog().serves(range.id);
+        if !range.replicas.contains(&self.node_id()) || !serves() {
+            return Err(moved());
+        }
+        // Another replica would not have the events since the split.
+        let copy_deadline = until.min(Instant::now() + COPY_WAIT_MAX);
+        while !self.eventual().has_inherited(range.id) {
+            if Instant::now() >= copy_deadline {
+                return Err(moved());
+            }
+            tokio::time::sleep(COPY_POLL_INTERVAL).await;
         }
         let range_read = RangeRead::new(keyspace, range, request);
-        let mut reader = self.visible_reader(range.id, request)?.ok_or(moved)?;
+        let mut reader = self.visible_reader(range.id, request)?.ok_or_else(moved)?;
         let mut events = Vec::new();
         // A request without a position returns the start position immediately.
         while request.after.is_some() {
             events = self.visible_events(None, &range_read, &mut reader)?;
+            if events.is_empty() && !serves() {
+                return Err(moved());
+            }
             let is_done = !events.is_empty() || Instant::now() >= until;
             let changed = tokio::time::timeout_at(until, reader.subscriber.changed());
             if is_done || changed.await.is_err() {

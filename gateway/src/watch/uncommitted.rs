@@ -25,7 +25,7 @@ pub(super) struct UncommittedWrites {
 }
 
 /// The node incarnation that serves a range, and the highest dots reported by it and by earlier sources.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Source {
     actor: Actor,
     reported: BTreeMap<Actor, u64>,
@@ -83,6 +83,13 @@ impl UncommittedWrites {
             self.withheld.extend(settled.take(dot));
         }
         settled.iter().map(ToString::to_string).collect()
+    }
+
+    /// Applies what was reported for a range without a log to one of its successors too.
+    pub(super) fn continue_in(&mut self, parent: RangeId, successor: RangeId) {
+        if let Some(source) = self.sources.get(&parent).cloned() {
+            self.sources.insert(successor, source);
+        }
     }
 
     /// Like `admit`, for a range without a log, where nothing is ever committed. After the source changes,

@@ -99,7 +99,7 @@ pub enum Fault {
     Drain(Node),
     /// The last node, which is then not an initial member, joins the cluster.
     Join,
-    /// A range of a `strong` or `mixed` keyspace splits. Both fields are arbitrary numbers.
+    /// A range splits. Both fields are arbitrary numbers.
     SplitRange {
         /// Selects the keyspace.
         keyspace: u64,

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use quorate_raft::Group;
-use quorate_types::RangeId;
+use quorate_types::{Mode, RangeId};
 
 use crate::world::{SharedWorld, World};
 
@@ -118,8 +118,14 @@ fn check_eventual(world: &World, at: usize, range: RangeId) -> Result<(), String
     let Some(process) = world.process(at) else {
         return Ok(());
     };
-    let is_eventual_only = process.raft.group(range).is_none();
-    if is_eventual_only && process.eventual.has_replica(range) && !world.has_faulty_disk(at) {
+    let catalog = process.raft.catalog();
+    let mode = catalog.range(range).map(|(it, _)| it.options.mode);
+    let is_serving = catalog.serves(range) && process.eventual.has_replica(range);
+    if mode == Some(Mode::Eventual)
+        && is_serving
+        && !world.has_faulty_disk(at)
+        && process.eventual.hash(range).is_ok()
+    {
         process.eventual.validate(range)
     } else {
         Ok(())

@@ -419,6 +419,7 @@ impl Names {
             Asks::Page(_) => Description::new("fetch page"),
             Asks::RepairNow(_) => Description::new("repair now"),
             Asks::StartsAsked(_) => Description::new("query incarnations"),
+            Asks::SplitStatus(_) => Description::new("query split status"),
         }
     }
 

@@ -77,7 +77,7 @@ impl World {
         let catalog = process.raft.catalog();
         let has_boundary = |work: Workload| {
             let keyspace = catalog.keyspace(work.keyspace());
-            keyspace.is_some_and(|keyspace| keyspace.ranges.len() > 1)
+            work.mode() != "eventual" && keyspace.is_some_and(|it| it.ranges.len() > 1)
         };
         let name = self.choose_splittable(keyspace, has_boundary);
         let Some(keyspace) = name.and_then(|name| catalog.keyspace(name)) else {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use openraft::raft::TransferLeaderRequest;
@@ -16,6 +17,7 @@ use quorate_cluster::version::ClusterVersion;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1::EventualStatus;
+use quorate_storage::engine::RangeTable;
 use quorate_types::{NodeId, RangeId, Revision, Timestamp};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -88,8 +90,11 @@ pub trait EventualHandler: Send + Sync {
     /// Whether the local replica has taken over this node's data from the range's ancestors.
     fn has_inherited(&self, range: RangeId) -> bool;
 
-    /// Whether few enough local writes await absorption for the range to split or merge.
+    /// Whether the range may end: few local writes await absorption, or its records have been copied.
     fn is_drained(&self, range: RangeId) -> bool;
+
+    /// The table of an `eventual` range and the row interval of its records, if this node has them.
+    fn records_table(&self, range: RangeId) -> Option<(RangeTable, (Bytes, Bytes))>;
 
     /// Whether the new replicas of a range that moved away have received all of this node's data.
     fn has_handed_over(&self, range: RangeId) -> bool;

@@ -177,7 +177,7 @@ impl Inner {
         let mut apply_lag = 0;
         for group in self.all_groups() {
             let keyspace = view.range(group.range).map_or("", |(k, _)| k.name.as_str());
-            let mut report = replica_report(&group);
+            let mut report = replica_report(&group, self.flushed_bytes(&group));
             leaders += u32::from(group.is_leader());
             if let Some(replica) = &report.replica {
                 apply_lag = apply_lag.max(replica.committed.saturating_sub(replica.applied));
@@ -314,7 +314,7 @@ impl RaftNode {
     }
 }
 
-fn replica_report(group: &Arc<Group>) -> wire::ReplicaReport {
+fn replica_report(group: &Arc<Group>, flushed_bytes: u64) -> wire::ReplicaReport {
     let metrics = group.raft.metrics();
     let metrics = metrics.borrow_watched();
     // During a membership change, a new member counts as a learner: until the final configuration is
@@ -341,7 +341,7 @@ fn replica_report(group: &Arc<Group>) -> wire::ReplicaReport {
         durable: group.shared.table.durable().map_or(0, |p| p.index),
         quiet: group.is_quiesced(),
         eventual: None,
-        size_bytes: group.size_estimate.bytes(group.table().flushed_bytes()),
+        size_bytes: group.size_estimate.bytes(flushed_bytes),
         requests_per_second: group.load.rate().round() as u64,
     };
     wire::ReplicaReport {

@@ -59,12 +59,22 @@ impl RangeTable {
     /// # Errors
     /// As [`RangeTable::get`].
     pub async fn split_point(&self) -> Result<SplitPoint, EngineError> {
+        self.split_point_within(self.interval()).await
+    }
+
+    /// Like [`RangeTable::split_point`], for the rows in `interval`, which must be part of the range's.
+    ///
+    /// # Errors
+    /// As [`RangeTable::get`].
+    pub async fn split_point_within(
+        &self,
+        interval: (Bytes, Bytes),
+    ) -> Result<SplitPoint, EngineError> {
         let view = {
             let state = self.range.state.read();
             self.check_readable(&state)?;
             state.view.clone()
         };
-        let interval = self.range.interval.clone();
         let result = self
             .engine
             .run_in_background("engine-walk", move || find_split_point(&view, &interval));

@@ -191,8 +191,10 @@ impl Workload {
 
     /// Whether the keyspace's ranges may split. A batch is atomic only within one range.
     pub(crate) fn may_split(self) -> bool {
-        self.mode() != "eventual"
-            && !matches!(self, Workload::Batches | Workload::Quota | Workload::Etcd)
+        !matches!(
+            self,
+            Workload::Batches | Workload::Quota | Workload::Etcd | Workload::Cache
+        )
     }
 
     /// The request that creates the keyspace, without its geography.

@@ -20,7 +20,6 @@ use quorate_types::RangeId;
 use tokio::time::Instant;
 
 use crate::group::Group;
-use crate::group::rebalance_state::Size;
 use crate::node::Inner;
 use crate::node::reconcile::{UPDATE_ATTEMPT_TIMEOUT, UpdateError};
 
@@ -58,7 +57,7 @@ impl Inner {
             .filter_map(|group| {
                 let bytes = group
                     .size_estimate
-                    .suspected(group.table().flushed_bytes(), max)?;
+                    .suspected(self.flushed_bytes(&group), max)?;
                 Some((bytes, group))
             });
         // Unmeasured ranges come first, the oldest among them.
@@ -111,21 +110,6 @@ impl Inner {
         let change = |base: &wire::Catalog| with_split(base, range, at);
         let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
         self.update_catalog(deadline, change).await.map(drop)
-    }
-
-    pub(crate) async fn measure_range(&self, group: &Group) -> Option<SplitPoint> {
-        let flushed = group.table().flushed_bytes();
-        let halves = group.table().split_point().await;
-        let log_error =
-            |error| tracing::debug!(range = %group.range, %error, "failed to measure range size");
-        let halves = halves.map_err(log_error).ok()?;
-        let bytes = halves.bytes;
-        *group.size_estimate.0.lock() = Some(Size {
-            bytes,
-            flushed,
-            is_split_attempted: false,
-        });
-        Some(halves)
     }
 
     async fn split_large(&self, group: &Group, halves: SplitPoint) {

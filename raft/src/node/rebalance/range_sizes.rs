@@ -6,9 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_storage::engine::{RangeTable, SplitPoint};
+use quorate_types::Mode;
+use quorate_types::key::key_of_record;
 use tokio::time::Instant;
 
+use crate::group::Group;
+use crate::group::rebalance_state::Size;
 use crate::node::Inner;
 
 /// Measuring stops if sizes have not been requested for this long.
@@ -43,17 +49,48 @@ impl SizeRequests {
 }
 
 impl Inner {
+    /// The table and the rows that hold a range's keys. Those of an `eventual` range are not in its Raft group.
+    fn stored_keys(&self, group: &Group) -> (RangeTable, (Bytes, Bytes)) {
+        let records = self.eventual.get();
+        let records = records.and_then(|store| store.records_table(group.range));
+        records.unwrap_or_else(|| (group.table().clone(), group.table().interval()))
+    }
+
+    /// An upper bound on the growth of a range since it was opened, in bytes.
+    pub(crate) fn flushed_bytes(&self, group: &Group) -> u64 {
+        self.stored_keys(group).0.flushed_bytes()
+    }
+
+    /// Scans a range for its size and its middle key, and records the size. `None` if that is not possible now.
+    pub(crate) async fn measure_range(&self, group: &Group) -> Option<SplitPoint> {
+        let view = self.catalog.borrow().clone();
+        let mode = view.range(group.range).map(|(it, _)| it.options.mode);
+        if mode == Some(Mode::Eventual) && self.eventual.get().is_none() {
+            return None;
+        }
+        let (table, rows) = self.stored_keys(group);
+        let flushed = table.flushed_bytes();
+        let log_error =
+            |error| tracing::debug!(range = %group.range, %error, "failed to measure range size");
+        let measured = table.split_point_within(rows).await;
+        let SplitPoint { bytes, middle } = measured.map_err(log_error).ok()?;
+        *group.size_estimate.0.lock() = Some(Size {
+            bytes,
+            flushed,
+            is_split_attempted: false,
+        });
+        let middle = middle.map(|row| row.slice_ref(key_of_record(&row).unwrap_or(&row)));
+        Some(SplitPoint { bytes, middle })
+    }
+
     /// If sizes were requested, measures some of the ranges that this node leads whose size is unknown or has
     /// changed.
     pub(crate) fn measure_requested_sizes(self: &Arc<Self>) {
         if !self.size_requests.is_due(Instant::now()) {
             return;
         }
-        let is_due = |group: &Arc<crate::group::Group>| {
-            group.is_leader()
-                && group
-                    .size_estimate
-                    .has_changed(group.table().flushed_bytes())
+        let is_due = |group: &Arc<Group>| {
+            group.is_leader() && group.size_estimate.has_changed(self.flushed_bytes(group))
         };
         let due: Vec<_> = self.all_groups().into_iter().filter(is_due).collect();
         if due.is_empty() {

@@ -16,6 +16,7 @@ mod console;
 mod converge;
 mod counter_ttl;
 mod cross_site;
+mod eventual_splits;
 mod eviction;
 mod explain;
 mod failures;

@@ -1,0 +1,149 @@
+//! Writes that this node coordinates: plans their deltas, assigns dots, and applies them as one step.
+
+use bytes::Bytes;
+use quorate_types::causal::{Actor, Delta, Dot, Dots, KeyState, PlannedDelta};
+use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{Author, Timestamp};
+
+use super::overlay::Row;
+use super::{PendingFlush, Replica, State, SyncHandle, hints_of};
+use crate::error::EventualError;
+use crate::replica::log_entry::Step;
+
+/// What all deltas of one write have in common.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WriteMetadata {
+    pub(crate) timestamp: Timestamp,
+    pub(crate) expiry: Option<Timestamp>,
+    pub(crate) author: Author,
+}
+
+/// A write that its coordinator has assigned dots to and applied.
+pub(crate) struct LocalWrite {
+    /// Its dot; the first one if it has several deltas.
+    pub(crate) dot: Dot,
+    /// The dots of all its deltas.
+    pub(crate) dots: Dots,
+    /// Its encoded deltas.
+    pub(crate) deltas: Vec<Bytes>,
+    /// It folds earlier increments, so it must be synced before it is replicated, whatever `ack` was
+    /// requested.
+    pub(crate) folds: bool,
+    /// The key's state after the write.
+    pub(crate) state: KeyState,
+    /// Must be dropped before waiting for `synced`.
+    pub(crate) flush: PendingFlush,
+    pub(crate) synced: SyncHandle,
+}
+
+impl Replica {
+    /// Plans a new write of a key from this replica's view, and applies it as one step.
+    pub(crate) fn write(
+        &self,
+        key: &Bytes,
+        plan_deltas: impl FnOnce(&KeyState, Actor, u64) -> Result<Vec<PlannedDelta>, EventualError>,
+        stamp: WriteMetadata,
+    ) -> Result<LocalWrite, EventualError> {
+        let mut guard = self.state.lock();
+        let state = &mut *guard;
+        self.check_not_ended(state)?;
+        let (before, committed) = self.load_row(state, key)?;
+        let view = self.view_of(state, &before, committed.clone());
+        let (deltas, folds) =
+            self.assign_dots(state, |last| plan_deltas(&view, self.actor, last), stamp)?;
+        let mut entries = Vec::new();
+        let (index, mut changes) = (state.index + 1 + u64::from(before.is_seed()), Vec::new());
+        let after = self.accept(state, key, &before, &deltas, index, &mut changes);
+        if before.is_seed() && after.is_some() {
+            self.write_seed(state, key.clone(), &before.record, &mut entries);
+        }
+        let encoded: Vec<Bytes> = deltas.iter().map(Delta::encode).collect();
+        let step = Step::Accept {
+            key: key.clone(),
+            deltas: encoded.clone(),
+        };
+        let (done, synced) = SyncHandle::pair();
+        self.write_step(state, &step, changes, &mut entries);
+        Ok(LocalWrite {
+            flush: self.appends.append_deferred(entries, done),
+            dot: self.first_dot(&deltas, state),
+            dots: deltas.iter().map(|delta| delta.dot).collect(),
+            deltas: encoded,
+            folds,
+            state: self.view_of(
+                state,
+                &Row::stored(after.unwrap_or(before.record)),
+                committed,
+            ),
+            synced,
+        })
+    }
+
+    /// Like `write`, on a stand-in: plans from the key's hints, and stores the write as hints that `required_copies`
+    /// primaries must receive.
+    pub(crate) fn write_hints(
+        &self,
+        key: &Bytes,
+        required_copies: u8,
+        plan_deltas: impl FnOnce(&KeyState, Actor, u64) -> Result<Vec<PlannedDelta>, EventualError>,
+        stamp: WriteMetadata,
+    ) -> Result<LocalWrite, EventualError> {
+        let mut guard = self.state.lock();
+        let state = &mut *guard;
+        self.check_not_ended(state)?;
+        let mut hinted_state = self.join_hints(state, key)?.unwrap_or_default();
+        let (deltas, folds) = self.assign_dots(
+            state,
+            |last| plan_deltas(&hinted_state, self.actor, last),
+            stamp,
+        )?;
+        let encoded: Vec<(Dot, Bytes)> = deltas
+            .iter()
+            .map(|delta| (delta.dot, delta.encode()))
+            .collect();
+        let mut hints = hints_of(key, &encoded, required_copies);
+        if is_planted(Bug::HintsNotStored) {
+            hints.clear();
+        }
+        let synced = self.commit(state, &Step::StoreHints { hints })?;
+        hinted_state.join_deltas(&deltas);
+        Ok(LocalWrite {
+            dot: self.first_dot(&deltas, state),
+            dots: deltas.iter().map(|delta| delta.dot).collect(),
+            deltas: encoded.into_iter().map(|(_, delta)| delta).collect(),
+            folds,
+            state: hinted_state,
+            flush: PendingFlush::default(),
+            synced,
+        })
+    }
+
+    /// Plans deltas given the last counter, and assigns their dots and timestamps. Also returns whether any
+    /// folds.
+    fn assign_dots(
+        &self,
+        state: &mut State,
+        plan: impl FnOnce(u64) -> Result<Vec<PlannedDelta>, EventualError>,
+        stamp: WriteMetadata,
+    ) -> Result<(Vec<Delta>, bool), EventualError> {
+        state.count.issue(|last| {
+            let planned = plan(*last)?;
+            let folds = planned.iter().any(|planned| planned.folds);
+            let deltas = planned.into_iter().map(|planned| {
+                *last += 1;
+                let dot = Dot::new(self.actor, *last);
+                Delta {
+                    author: stamp.author,
+                    ..planned.delta(dot, stamp.timestamp, stamp.expiry)
+                }
+            });
+            Ok((deltas.collect(), folds))
+        })
+    }
+
+    /// The first dot of a write. A write without deltas gets the last dot issued.
+    fn first_dot(&self, deltas: &[Delta], state: &State) -> Dot {
+        let first = deltas.first().map(|delta| delta.dot);
+        first.unwrap_or_else(|| Dot::new(self.actor, state.count.last()))
+    }
+}

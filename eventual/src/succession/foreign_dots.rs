@@ -1,0 +1,91 @@
+//! Closes the gaps that a split leaves in the clock of a successor.
+//!
+//! A write that only stand-ins had at the split is later delivered to the successor that has its key. The
+//! other successor never receives that *foreign* dot. Its clock would keep a gap, which keeps deleted keys from
+//! being collected, and sessions that have seen the write would wait for it forever.
+//!
+//! So once no node has hints, the responsible primary checks that it knows every dot that was issued. If not,
+//! it repairs with all other primaries and closes those dots, in a `mixed` range through the log. The
+//! conditions are those of `retire_incarnations`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_proto::internal::StartsHeld;
+use quorate_types::NodeId;
+use quorate_types::causal::{Actor, Clock, Dots};
+
+use crate::dependencies::RangePlacement;
+use crate::error::EventualError;
+use crate::mixed::merging::hinted_dots;
+use crate::node::Inner;
+use crate::replica::Replica;
+use crate::replica::log_entry::Step;
+
+/// Time for writes in flight to arrive. It avoids a repair, which is expensive under load.
+const ARRIVAL_WAIT: Duration = Duration::from_millis(200);
+
+impl Inner {
+    /// Closes the foreign dots of the ranges for which this node is responsible, once for each range.
+    pub(crate) async fn close_foreign_dots(&self) {
+        let is_reachable = |node: &NodeId| *node == self.node || self.peers.reachable(*node);
+        for replica in self.active_replicas() {
+            let range = replica.range;
+            let placement = self.placements.place(range);
+            let Some(placement) = placement.filter(|it| !it.ancestors.is_empty()) else {
+                continue;
+            };
+            let holders = &placement.holders;
+            let is_due = !placement.is_ending()
+                && placement.merge.is_none()
+                && !self.copying.without_gaps.lock().contains(&range)
+                && self.is_responsible(&replica, &placement)
+                && replica.is_filled()
+                && (holders.primaries.iter().chain(&holders.stand_ins)).all(is_reachable);
+            if is_due && let Err(error) = self.close_issued_dots(&replica, &placement).await {
+                tracing::debug!(%range, %error, "failed to close the dots of other ranges");
+            }
+        }
+    }
+
+    async fn close_issued_dots(
+        &self,
+        replica: &Arc<Replica>,
+        placement: &RangePlacement,
+    ) -> Result<(), EventualError> {
+        let reports = self.query_incarnations(replica, placement, 0).await?;
+        if hinted_dots(&reports).next().is_some() {
+            return Ok(());
+        }
+        let issued = possible_dots(&reports);
+        let knows_all = || issued.dots().is_subset(&self.received_dots(replica));
+        if !knows_all() {
+            tokio::time::sleep(ARRIVAL_WAIT).await;
+        }
+        if !knows_all() {
+            self.compare_with_all(replica, placement).await?;
+            if replica.has_log() {
+                self.close_through_log(replica, issued.dots()).await?;
+            } else {
+                let clock = issued.encode();
+                replica.submit_step(&Step::Merge { clock })?.wait().await?;
+            }
+        }
+        self.copying.without_gaps.lock().insert(replica.range);
+        Ok(())
+    }
+}
+
+/// The dots that the nodes may have issued: those that they report, and all of their earlier incarnations.
+fn possible_dots(reports: &[(NodeId, StartsHeld)]) -> Clock {
+    let mut dots = Clock::default();
+    for (node, report) in reports {
+        let (disk, start) = (node.0, report.start);
+        // Incarnations are numbered from 1.
+        if start > 1 {
+            dots.close(disk, start);
+        }
+        dots.merge_base(&Dots::up_to(Actor { disk, start }, report.count));
+    }
+    dots
+}

@@ -1,0 +1,76 @@
+//! Retries an eventual write whose range is split or merged meanwhile. The coordinator must retry it, because
+//! only it knows which dot it gave the write.
+
+use std::time::Duration;
+
+use quorate_cluster::catalog::CatalogView;
+use quorate_eventual::{EventualError, WriteRequest, WriteResult};
+use quorate_types::Effect;
+use tokio::time::Instant;
+
+use crate::gateway::Gateway;
+use crate::request::context::Context;
+
+/// Pause before a write is retried on a successor range.
+const SUCCESSOR_RETRY_PAUSE: Duration = Duration::from_millis(5);
+
+impl Gateway {
+    /// Writes, and retries if the range is split or merged meanwhile.
+    pub(crate) async fn write_through_splits(
+        &self,
+        mut request: WriteRequest,
+        context: &Context,
+    ) -> Result<WriteResult, EventualError> {
+        // The error of an attempt that a range may have accepted before it ended.
+        let mut lost: Option<EventualError> = None;
+        loop {
+            let error = match self.eventual().write(&request).await {
+                Ok(done) => return Ok(done),
+                Err(error) => error,
+            };
+            let catalog = self.node().catalog();
+            let should_retry = self.is_caused_by_split(&error, &request, &catalog);
+            let error = match lost.take() {
+                Some(lost) if error.effect() == Effect::None => lost,
+                _ => error,
+            };
+            if !should_retry || context.is_expired() {
+                return Err(error);
+            }
+            lost = Some(error).filter(|error| error.effect() != Effect::None);
+            if let Some(range) = catalog.range_of(&request.key) {
+                request.range = range.id;
+            }
+            tokio::time::sleep(SUCCESSOR_RETRY_PAUSE).await;
+        }
+    }
+
+    /// Whether a write may have failed because its range has just ended or started.
+    fn is_caused_by_split(
+        &self,
+        error: &EventualError,
+        request: &WriteRequest,
+        catalog: &CatalogView,
+    ) -> bool {
+        let lineage = catalog.range(request.range).map(|(_, it)| &it.lineage);
+        let is_new = lineage.is_some_and(|lineage| !lineage.parents.is_empty());
+        let is_changing = lineage.is_some_and(|lineage| lineage.is_changing());
+        let is_transient = match error {
+            // The range is a successor that is not open on this node yet.
+            EventualError::Filling(_) => is_new || self.eventual().is_copying(request.range),
+            // A range's table ends shortly before this node's routing reflects that.
+            EventualError::NoRange(_) => is_changing,
+            // Nodes switch to the successors at different times, and refuse copies for the other range. The
+            // request ID makes the retry reuse the write's dot.
+            EventualError::TooFewAcks { .. } => {
+                let has_time = |deadline| Instant::now() + SUCCESSOR_RETRY_PAUSE < deadline;
+                is_changing
+                    && request.request_id.is_some()
+                    && request.strong.is_empty()
+                    && request.rungs.last().is_some_and(|it| has_time(it.deadline))
+            }
+            _ => false,
+        };
+        is_transient || self.has_ended(request.range)
+    }
+}
