@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use prost::Message;
 use quorate_client::Admin;
 use quorate_proto::v1::index::State;
@@ -31,8 +32,10 @@ pub(crate) struct Loader<'a> {
     options: KeyspaceOptions,
     /// Maps an author's number in the source, minus one, to its number in the target cluster.
     authors: Vec<u32>,
-    /// For `eventual` keyspaces, the number of values loaded so far in each hash partition.
-    values: BTreeMap<Option<u16>, u64>,
+    /// For `eventual` keyspaces, the number of values loaded so far in each range.
+    values: BTreeMap<usize, u64>,
+    /// The first key of each range but the first, if the keyspace is ordered.
+    cuts: Vec<Bytes>,
     batch: SavedPage,
     batch_bytes: usize,
     batches_sent: u64,
@@ -186,6 +189,7 @@ impl<'a> Loader<'a> {
             options,
             authors,
             values: BTreeMap::new(),
+            cuts: saved.cuts.clone(),
             batch: SavedPage::default(),
             batch_bytes: 0,
             batches_sent: 0,
@@ -233,10 +237,11 @@ impl<'a> Loader<'a> {
             *author = self.target_author(*author);
         }
         if self.options.mode == Mode::Eventual {
-            let count = self
-                .values
-                .entry(self.options.partitioning.bucket_of(&row.key))
-                .or_default();
+            let range = match self.options.partitioning.bucket_of(&row.key) {
+                Some(bucket) => usize::from(bucket),
+                None => self.cuts.partition_point(|cut| *cut <= row.key),
+            };
+            let count = self.values.entry(range).or_default();
             row.values_before = *count;
             *count += row.values.len() as u64;
         }

@@ -23,8 +23,14 @@ const INLINE_BYTES_MAX: usize = 64 << 10;
 pub(crate) const CONCURRENT_RANGES_MAX: usize = 16;
 
 /// For each range without a log, the cursor up to which changes are saved. Keyed by keyspace
-/// incarnation and part number.
-pub(crate) type ReplicaCursors = BTreeMap<(u64, u32), v1::ReplicaCursor>;
+/// incarnation and the range's bounds, since a split renumbers the parts.
+pub(crate) type ReplicaCursors = BTreeMap<(u64, Bytes, Bytes), v1::ReplicaCursor>;
+
+/// The key of a part in [`ReplicaCursors`], given the request for its first page.
+fn cursor_key(part: Part, request: &ReadRowsRequest) -> (u64, Bytes, Bytes) {
+    let start = request.from.clone().unwrap_or_default().position;
+    (part.incarnation, start, request.end.clone())
+}
 
 /// The ranges of all keyspaces, each with the request for its first page.
 pub(crate) fn parts(catalog: &SavedCatalog) -> Vec<(Part, ReadRowsRequest)> {
@@ -109,7 +115,7 @@ impl<'a> Pass<'a> {
                 .filter(has_keyspace)
                 .map_or(0, |backup| backup.last.through);
             (request.through, request.all_leases) = (manifest.through, manifest.all_leases);
-            request.seen = cursors.get(&(part.incarnation, part.number)).copied();
+            request.seen = cursors.get(&cursor_key(*part, request)).copied();
         }
         let mut done = draft.parts_done;
         let remaining = parts.get_mut(done as usize..).unwrap_or_default();
@@ -135,6 +141,9 @@ impl<'a> Pass<'a> {
             let first_pages =
                 try_join_all(batch.iter().map(|(_, request)| pass.read(request.clone()))).await?;
             for ((part, request), mut page) in batch.iter().zip(first_pages) {
+                if let Some(cursor) = page.seen.take() {
+                    pass.cursors.insert(cursor_key(*part, request), cursor);
+                }
                 while let Some(from) = pass.add_page(*part, page, request.after == 0, done).await? {
                     page = pass
                         .read(ReadRowsRequest {
@@ -207,11 +216,6 @@ impl<'a> Pass<'a> {
         if std::mem::take(&mut page.is_partial) {
             note_missing_writes(&mut self.manifest);
         }
-        self.cursors.extend(
-            page.seen
-                .take()
-                .map(|cursors| ((part.incarnation, part.number), cursors)),
-        );
         self.manifest
             .copied
             .extend(page.begins_copy.then_some(part));

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use quorate_proto::internal::{Chunk, Manifest};
 use quorate_proto::v1::{SavedCatalog, SavedKeyspace, SavedPage};
-use quorate_types::{Mode, Timestamp};
+use quorate_types::{Mode, Partitioning, Timestamp};
 
 use crate::cluster::keyspace_options;
 use crate::collisions::{Collisions, LinkPages, is_link_state};
@@ -20,8 +20,30 @@ struct KeyspacePasses {
     as_of: u64,
     /// The last pass that lists all leases. Leases in earlier passes are ignored.
     leases_from: u64,
-    /// For each range without a log, the last pass that copied it in full.
+    /// For each hash partition without a log, the last pass that copied it in full.
     copies: BTreeMap<u32, u64>,
+    /// The same for ordered ranges, by their first key, since a split renumbers them.
+    ordered_copies: BTreeMap<Bytes, u64>,
+}
+
+impl KeyspacePasses {
+    /// Records that `pass` copied a part of an ordered keyspace that was split at `cuts`.
+    fn add_ordered_copy(&mut self, cuts: &[Bytes], part: usize, pass: u64) {
+        let start = part.checked_sub(1).and_then(|index| cuts.get(index));
+        let (start, end) = (start.cloned().unwrap_or_default(), cuts.get(part));
+        if let Some(end) = end {
+            self.ordered_copies.insert(end.clone(), self.last_copy(end));
+        }
+        self.ordered_copies
+            .retain(|key, _| *key < start || end.is_some_and(|end| key >= end));
+        self.ordered_copies.insert(start, pass);
+    }
+
+    /// The last pass that copied a key of an ordered keyspace, or 0. Earlier passes are outdated for that key.
+    fn last_copy(&self, key: &Bytes) -> u64 {
+        let mut copies = self.ordered_copies.range::<Bytes, _>(..=key);
+        copies.next_back().map_or(0, |(_, pass)| *pass)
+    }
 }
 
 /// A restore point in a backup.
@@ -154,7 +176,8 @@ impl<'a> RestorePoint<'a> {
             if self.collisions.is_colliding_link_state(keyspace) {
                 continue;
             }
-            let has_log = keyspace_options(keyspace)?.mode != Mode::Eventual;
+            let options = keyspace_options(keyspace)?;
+            let has_log = options.mode != Mode::Eventual;
             let is_later = pass.ended > self.at.0 && pass.through != self.at.0;
             if !has_log && is_later && self.passes.contains_key(&keyspace.incarnation) {
                 continue;
@@ -173,9 +196,13 @@ impl<'a> RestorePoint<'a> {
                 .copied
                 .iter()
                 .filter(|part| part.incarnation == keyspace.incarnation);
-            passes
-                .copies
-                .extend(copied.map(|part| (part.number, pass.number)));
+            for part in copied {
+                if options.partitioning == Partitioning::Ordered {
+                    passes.add_ordered_copy(&keyspace.cuts, part.number as usize, pass.number);
+                } else {
+                    passes.copies.insert(part.number, pass.number);
+                }
+            }
         }
         Ok(())
     }
@@ -240,8 +267,10 @@ impl<'a> RestorePoint<'a> {
             let (part, mut page) = item.part.zip(item.page)?;
             let passes = self.passes.get(&part.incarnation)?;
             let first = passes.copies.get(&part.number).copied().unwrap_or(0);
-            page.rows
-                .retain(|row| row.revision <= at && row.key.starts_with(prefix));
+            page.rows.retain(|row| {
+                let is_current = number >= passes.last_copy(&row.key);
+                is_current && row.revision <= at && row.key.starts_with(prefix)
+            });
             // Copy the bytes, so that a few buffered rows do not pin whole chunks in memory.
             for row in &mut page.rows {
                 for bytes in row

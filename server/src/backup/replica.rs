@@ -126,7 +126,7 @@ async fn backup_step(
         .filter(|group| !(call.spares_leader && group.is_leader()));
     match (call.call, group) {
         (Some(Call::Read(read)), _) if keyspace.options.mode == Mode::Eventual => {
-            visible_rows(gateway, keyspace, range, read.seen)
+            visible_rows(gateway, keyspace, range, &read)
                 .map(Answer::Page)
                 .ok_or_else(elsewhere)
         }
@@ -169,14 +169,21 @@ async fn backup_step(
     }
 }
 
-/// Returns the writes that a range of an `eventual` keyspace received after the cursor `cursor`. If those
+/// Returns the writes that a range of an `eventual` keyspace received after the request's cursor. If those
 /// are not available, returns the current cursor with `begins_copy` set, to start a full copy.
 fn visible_rows(
     gateway: &Gateway,
     keyspace: &KeyspaceView,
     range: &RangeView,
-    cursor: Option<v1::ReplicaCursor>,
+    request: &v1::ReadRowsRequest,
 ) -> Option<v1::SavedPage> {
+    // A range that has split receives no more writes.
+    if !gateway.node().catalog().serves(range.id) {
+        return None;
+    }
+    let start = request.from.clone().unwrap_or_default().position;
+    let requested = user_interval(keyspace.id, None, &start, &request.end);
+    let keys = requested.intersect(&range.interval);
     let mut subscriber = gateway.eventual().subscribe(range.id).ok()?;
     let now = subscriber.current_position();
     let page = |position: VisiblePosition, rows: Option<Vec<v1::SavedRow>>| v1::SavedPage {
@@ -193,17 +200,18 @@ fn visible_rows(
         node: disk,
         start,
         number,
-    } = cursor.unwrap_or_default();
+    } = request.seen.unwrap_or_default();
     let mut position = VisiblePosition {
         actor: Actor { disk, start },
         number,
     };
-    if position.actor != now.actor || position.number > now.number {
+    let has_split = keys.end != requested.end;
+    if has_split || position.actor != now.actor || position.number > now.number {
         return Some(page(now, None));
     }
     let mut rows = Vec::new();
     while position.number < now.number {
-        let found = subscriber.read(position, &range.interval, (usize::MAX, usize::MAX));
+        let found = subscriber.read(position, &keys, (usize::MAX, usize::MAX));
         if found.missed > 0 {
             return Some(page(now, None));
         }

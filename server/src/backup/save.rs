@@ -13,7 +13,7 @@ use quorate_proto::internal::{backup_answer::Answer, backup_call::Call};
 use quorate_proto::saved::content_hash;
 use quorate_proto::v1;
 use quorate_types::limits::SCAN_ROWS_MAX;
-use quorate_types::{Copies, Mode, Revision, key_at, position_of};
+use quorate_types::{Copies, KeyInterval, Mode, Revision, key_at, position_of, user_interval};
 use tokio::time::Instant;
 
 use super::find_keyspace;
@@ -117,7 +117,8 @@ pub(super) async fn read_rows(
     let from = request.from.clone().unwrap_or_default();
     let range = keyspace.route_encoded(&key_at(keyspace.id, &from.position));
     if keyspace.options.mode == Mode::Eventual && from.range != 0 {
-        return merged_rows(gateway, keyspace, range, &from.position, deadline).await;
+        let keys = user_interval(keyspace.id, None, &from.position, &request.end);
+        return merged_rows(gateway, keyspace, range, keys, deadline).await;
     }
     let Answer::Page(mut page) = read_at_follower(gateway, range, request, deadline).await? else {
         return Err(GatewayError::internal("unexpected response type"));
@@ -153,19 +154,21 @@ async fn read_at_follower(
 }
 
 /// Reads a page of an `eventual` range, merged from all replicas, or from a quorum if some are
-/// unreachable.
+/// unreachable. After a split, `requested` may continue in the next range.
 async fn merged_rows(
     gateway: &Gateway,
     keyspace: &KeyspaceView,
     range: &RangeView,
-    position: &[u8],
+    requested: KeyInterval,
     deadline: Instant,
 ) -> Result<v1::SavedPage, GatewayError> {
+    let keys = requested.intersect(&range.interval);
+    let next_range = (keys.end != requested.end).then(|| keys.end.clone());
     let is_partial = !gateway.unreachable_replicas(range).is_empty();
     let request = ScanRequest {
         range: range.id,
-        start: key_at(keyspace.id, position),
-        end: range.interval.end.clone(),
+        start: keys.start,
+        end: keys.end,
         reverse: false,
         rows_max: SCAN_ROWS_MAX,
         bytes_max: PAGE_BYTES_MAX,
@@ -177,7 +180,13 @@ async fn merged_rows(
         wanted: SessionRequirement::default(),
         deadline,
     };
-    let found = gateway.eventual().scan(request).await?;
+    let found = gateway.eventual().scan(request).await.map_err(|error| {
+        if gateway.node().catalog().serves(range.id) {
+            error.into()
+        } else {
+            GatewayError::RangeMoved { range: range.id }
+        }
+    })?;
     let rows = found
         .rows
         .iter()
@@ -191,7 +200,7 @@ async fn merged_rows(
         rows,
         digest: Some(digest),
         is_partial,
-        next: found.resume.map(|key| v1::RowCursor {
+        next: found.resume.or(next_range).map(|key| v1::RowCursor {
             position: position_of(&key),
             revision: 0,
             range: range.id.0,

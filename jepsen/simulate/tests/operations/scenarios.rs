@@ -133,6 +133,34 @@ fn views_regain_committed_writes_after_a_power_failure() {
     });
 }
 
+/// Each split renumbers the ranges, and the backup's cursors and full copies must follow their keys.
+#[test]
+fn continuous_backup_follows_the_splits_of_an_eventual_keyspace() {
+    const ORDERS: Target = Target {
+        name: "orders",
+        ..EAST
+    };
+    scenario(3, async |run| {
+        run.create_with(ORDERS, "eventual", "siblings", "ordered")
+            .await?;
+        run.toggle_follower(ORDERS.cluster).await?;
+        for cut in ["c/2", "b/", "c/", "a"] {
+            for _ in 0..3 {
+                run.write(ORDERS).await?;
+                run.await_follower(ORDERS.cluster).await?;
+            }
+            let admin = run.admin(ORDERS);
+            while !admin.split_range(ORDERS.name, cut).await.unwrap().done {
+                run.write(ORDERS).await?;
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+        run.recover_keyspace(ORDERS).await?;
+        run.write(ORDERS).await?;
+        run.compare(ORDERS).await
+    });
+}
+
 /// Such a split leaves gaps in the clocks of both successors.
 #[test]
 #[ignore = "slow: splits at every point of a batch"]
