@@ -121,6 +121,7 @@ async fn run_load(
         .map(|nemesis| nemesis.clock_skew())
         .max();
     let keyspace = plan.options.workload.keyspace(&plan.options)?;
+    let may_merge = keyspace.mode != Mode::Eventual;
     let receipts = Arc::new(ReceiptChecker::new(
         keyspace,
         clock_skew.unwrap_or_default(),
@@ -132,6 +133,7 @@ async fn run_load(
         recorder: recorder.clone(),
         keyspace: KEYSPACE.to_owned(),
         ranges_min: plan.options.ranges,
+        may_merge,
         faults: Mutex::default(),
         replay: plan.options.replay.clone(),
         schedule: Mutex::default(),

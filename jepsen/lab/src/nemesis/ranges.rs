@@ -37,11 +37,14 @@ impl NemesisRunner {
     /// Splits or merges ranges of the keyspace. The fault ends when the change completes.
     pub(super) async fn change_ranges(&mut self) -> Result<(), LabError> {
         let cluster = self.context.cluster.clone();
-        let choice = (self.random.below(2) == 0, self.random.below(usize::MAX));
+        let may_merge = self.context.may_merge;
+        let prefers_merge = self.random.below(2) == 0 && may_merge;
+        let choice = (prefers_merge, self.random.below(usize::MAX));
         let keyspace = self.context.keyspace.clone();
         let Some(change) = cluster
             .planned_change(&keyspace, self.context.ranges_min, choice)
             .await
+            .filter(|change| may_merge || matches!(change, Change::Split(_)))
         else {
             return Ok(());
         };

@@ -42,6 +42,8 @@ pub(crate) struct NemesisContext {
     pub(crate) keyspace: String,
     /// The keyspace is never merged into fewer ranges than this.
     pub(crate) ranges_min: usize,
+    /// Whether the keyspace's mode supports merges.
+    pub(crate) may_merge: bool,
     pub(crate) faults: Mutex<Vec<Fault>>,
     /// The schedule to follow instead of random pauses.
     pub(crate) replay: Option<Schedule>,

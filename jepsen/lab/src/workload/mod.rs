@@ -372,13 +372,6 @@ impl WorkloadKind {
             modes[0]
         };
         let mode = options.mode.unwrap_or(default_mode);
-        if has_splits && mode == Mode::Eventual {
-            let message = "the nemesis split does not support eventual keyspaces";
-            return Err(LabError::refused(
-                message,
-                "use `--mode mixed` or `--mode strong`, if the workload supports it",
-            ));
-        }
         Ok(KeyspaceOptions {
             mode,
             conflict: match self {
