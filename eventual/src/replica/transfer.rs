@@ -111,14 +111,16 @@ impl Transfer {
         }
     }
 
-    /// The step that repeats a change of the ancestor's table in the successor, if it concerns its keys.
+    /// The step that repeats a change of the ancestor's table in the successor, if it concerns keys that
+    /// were already copied.
     fn mirrored(&self, rows: RowKeys, change: &Change) -> Option<Step> {
         let (row, value) = match change {
             Change::Put { key, version, .. } => (key, Some(version.value.clone())),
             Change::Delete { key, .. } => (key, None),
         };
         if let Some(key) = key_of_record(row) {
-            return self.keys.contains(key).then(|| Step::Seed {
+            let is_ahead = matches!(&self.phase, Phase::Records(next) if key >= &next[..]);
+            return (self.keys.contains(key) && !is_ahead).then(|| Step::Seed {
                 key: RowKeys::key_of(row),
                 record: value.unwrap_or_else(|| Record::default().encode()),
             });

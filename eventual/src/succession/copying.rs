@@ -2,7 +2,7 @@
 //! its primaries have copied it.
 //!
 //! Ranges that have ended go first and at full speed, because their successors do not serve on this node
-//! meanwhile. Copies of ranges that still serve are limited to the bandwidth of background work.
+//! meanwhile. Copies of ranges that still serve leave most of the time to the range's requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,14 +23,17 @@ use crate::node::{EventualNode, Inner};
 use crate::replica::{PageOutcome, Replica, TransferTerms};
 
 /// Most rows in a page. The range's writes wait while it is transferred.
-const PAGE_ROWS_MAX: usize = 256;
+const PAGE_ROWS_MAX: usize = 128;
+/// While a range serves, the pause after a page is at least this multiple of the time that the page took. The
+/// engine needs about as much CPU time again to flush it.
+const PAUSE_FACTOR: u32 = 3;
 /// Pause while the WAL or the engine is behind.
 const BACKPRESSURE_PAUSE: Duration = Duration::from_millis(10);
 /// A successor may use the engine's memory budget divided by this. The engine flushes it at the same size.
 const MEMORY_DIVISOR: usize = 4;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time that a leader whose own copy is complete waits for the other primaries.
-const PEERS_WAIT_MAX: Duration = Duration::from_secs(30);
+const PEERS_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// A leader's wait for the copies of the other primaries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,6 +106,7 @@ impl Inner {
             let Some(replica) = self.replicas.read().get(&range).cloned() else {
                 continue;
             };
+            let started = Instant::now();
             let outcome = replica.transfer_page(self.page_rows(), unflushed_bytes_max);
             if outcome.as_ref().is_ok_and(|it| *it != PageOutcome::Idle) {
                 self.copying.scheduled.lock().insert(range);
@@ -111,7 +115,8 @@ impl Inner {
                 Ok(PageOutcome::Transferred { bytes, completes }) => {
                     if !replica.has_ended() {
                         let budget = self.options.background_bytes_per_second.max(1) as f64;
-                        return Some(Duration::from_secs_f64(bytes as f64 / budget));
+                        let pause = Duration::from_secs_f64(bytes as f64 / budget);
+                        return Some(pause.max(started.elapsed() * PAUSE_FACTOR));
                     }
                     if completes {
                         self.complete_inheritances();

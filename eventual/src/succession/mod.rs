@@ -24,7 +24,7 @@ use crate::node::Inner;
 use crate::replica::{PageOutcome, Replica, TransferTerms};
 
 /// Pages that a request may transfer itself. The background task transfers the rest.
-const INLINE_PAGES_MAX: usize = 24;
+const INLINE_PAGES_MAX: usize = 32;
 
 type Successors = BTreeMap<RangeId, Arc<RangePlacement>>;
 

@@ -5,6 +5,7 @@ use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
 use quorate_cluster::splits::with_split;
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
+use quorate_types::Mode;
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -29,12 +30,12 @@ impl Gateway {
         validate::key("key", &request.key, &keyspace.options)?;
         let (range, split_key) = keyspace.route(&request.key);
         if let Some(halves) = halves(keyspace, &split_key) {
-            return Ok(split_progress(halves));
+            return Ok(split_progress(keyspace, halves));
         }
         let change = |base: &wire::Catalog| with_split(base, range.id, &split_key);
         let progress = |view: &CatalogView| {
             let keyspace = any_keyspace(view, &request.keyspace).ok()?;
-            halves(keyspace, &split_key).map(split_progress)
+            halves(keyspace, &split_key).map(|halves| split_progress(keyspace, halves))
         };
         let changed = self
             .start_operation(deadline, "key", change, |view| progress(view).is_some())
@@ -62,7 +63,10 @@ fn halves<'a>(keyspace: &'a KeyspaceView, split_key: &[u8]) -> Option<[&'a Range
     Some([left, right])
 }
 
-fn split_progress([left, right]: [&RangeView; 2]) -> v1::SplitRangeResponse {
+fn split_progress(
+    keyspace: &KeyspaceView,
+    [left, right]: [&RangeView; 2],
+) -> v1::SplitRangeResponse {
     let is_pending = |range: &&RangeView| !range.lineage.parents.is_empty();
     let step = match [left, right].into_iter().find(is_pending) {
         Some(range) if range.lineage.has_started => {
@@ -71,7 +75,11 @@ fn split_progress([left, right]: [&RangeView; 2]) -> v1::SplitRangeResponse {
         Some(range) => {
             let parents = range.lineage.parents.iter().map(ToString::to_string);
             let parents: Vec<String> = parents.collect();
-            format!("closing range {}", parents.join(", "))
+            let action = match keyspace.options.mode {
+                Mode::Eventual => "copying and closing",
+                Mode::Strong | Mode::Mixed => "closing",
+            };
+            format!("{action} range {}", parents.join(", "))
         }
         None => format!("split into ranges {} and {}", left.id, right.id),
     };

@@ -180,7 +180,9 @@ async fn a_transfer_waits_until_its_pages_are_flushed() {
 async fn a_copy_without_its_ancestor_ends_up_empty_and_filled() {
     let (parent, successor) = replicas(false);
     begin(&parent, &successor, COPY);
+    next_page(&parent);
     write(&parent, "b", 1, Some("unsynced"));
+    assert_eq!(contents(&successor), "b=unsynced");
     successor.complete_empty_copy().unwrap();
     assert_eq!(contents(&successor), "");
     assert!(successor.is_filled() && !successor.is_blank());

@@ -87,7 +87,7 @@ async fn await_contents(world: &TestCluster, expected: &Contents) {
 }
 
 #[test]
-fn quorum_writes_continue_during_splits() {
+fn quorum_requests_continue_during_splits() {
     with_cluster(501, async |world| {
         create(&world, "eventual", Splitting::ByHand).await;
         let (world, stop) = (&world, &AtomicBool::new(false));
@@ -97,6 +97,12 @@ fn quorum_writes_continue_during_splits() {
                 let key = format!("{:03}/{node}", turn * 7 % 200);
                 let value = (turn % 5 != 0).then(|| turn.to_string());
                 write(world, node, &key, value.as_deref(), "eventual").await;
+                let read = v1::GetRequest {
+                    consistency: level("eventual"),
+                    ..get(KEYSPACE, &key)
+                };
+                let found = world.get(node, read).await.entry.map(|entry| entry.value);
+                assert_eq!(found, value.clone().map(Bytes::from), "{key}");
                 written.remove(&key);
                 written.extend(value.map(|value| (key, value)));
                 sleep(Duration::from_millis(5)).await;
