@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::middleware::{from_fn, from_fn_with_state};
+use axum::middleware::from_fn_with_state;
 use axum::routing::get;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -36,7 +36,6 @@ use super::lease::LeaseService;
 use super::lock::LockService;
 use super::maintenance::MaintenanceService;
 use super::metrics::{self, Sources};
-use super::unsupported::add_unimplemented_message;
 use super::watch::WatchService;
 use super::{EtcdStore, find_keyspace, traffic};
 
@@ -128,7 +127,7 @@ async fn serve(
     let router = routes.into_axum_router();
     let router = router.route("/metrics", get(metrics::serve_metrics).with_state(sources));
     let router = router.fallback(move |request| json.clone().serve(request));
-    let router = count_unsent(router.layer(from_fn(add_unimplemented_message)), &admission);
+    let router = count_unsent(router, &admission);
     serve_routes("etcd", router.into(), true, listener, stopped).await
 }
 

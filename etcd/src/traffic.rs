@@ -16,6 +16,8 @@ use parking_lot::Mutex;
 use quorate_proto::Rpc;
 use tonic::{Code, Status};
 
+use crate::unsupported::add_unimplemented_message;
+
 /// Traffic totals since the port was opened.
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
@@ -67,7 +69,8 @@ pub(super) async fn count(
     next: Next,
 ) -> Response {
     let Some(rpc) = Rpc::of_path(call.uri().path()) else {
-        return next.run(call).await;
+        // As a layer of its own, this would cost every call a copy of the service stack.
+        return add_unimplemented_message(call, next).await;
     };
     traffic.calls.lock().entry(rpc.path()).or_default().started += 1;
     let mut guard = CallGuard {

@@ -43,7 +43,7 @@ pub(super) fn unsupported(method: &str) -> Status {
 }
 
 /// Returns the error for an unknown call, given its path `/service/method`.
-fn unknown_method(path: &str) -> Status {
+pub(super) fn unknown_method(path: &str) -> Status {
     let (service, method) = path
         .trim_start_matches('/')
         .split_once('/')

@@ -100,7 +100,7 @@ impl JsonGateway {
         }
         let (parts, body) = request.into_parts();
         if is_grpc(&parts) {
-            return Status::unimplemented("").into_http::<Body>();
+            return crate::unsupported::unknown_method(parts.uri.path()).into_http::<Body>();
         }
         if let Some(page) = pages::serve_page(&self.store, &parts).await {
             return page;
