@@ -19,6 +19,8 @@ VALUE_BYTES = 256
 READ_KEY = "read"
 PUTS = ["put", "--key-size=16", f"--val-size={VALUE_BYTES}", "--key-space-size=10000"]
 READS = ["range", READ_KEY, "--consistency=l"]
+# The cheapest request: it costs only the tool, gRPC and one lookup in memory.
+EMPTY_READS = ["range", "absent", "--consistency=s"]
 
 
 @contextmanager
@@ -55,7 +57,7 @@ def prepare(endpoints: Sequence[str]) -> None:
 
 
 def benchmark(tool: str, endpoints: Sequence[str], workload: Sequence[str], requests: int) -> float:
-    """Runs `PUTS` or `READS`, and returns the requests per second."""
+    """Runs one of the workloads above, and returns the requests per second."""
     options = [f"--endpoints={','.join(endpoints)}", f"--conns={CONNECTIONS}", f"--clients={CLIENTS}"]
     return parse_rate(output_of([tool, *options, *workload, f"--total={requests}"]))
 

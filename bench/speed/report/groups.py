@@ -31,6 +31,8 @@ GROUPS = {
             Row("… relative to linearizable", "mixed", per="strong", at_least=1),
             Row("… p99 absorption lag, upper bound in s", "lag"),
             Row("… s from the last put until the overlay is empty", "backlog"),
+            Row("the same on a single node, without replication", "unreplicated mixed"),
+            Row("… relative to linearizable on three nodes", "unreplicated mixed", per="strong"),
             Row("`eventual:one` puts/s, `eventual` keyspace", "eventual"),
             Row("… relative to linearizable", "eventual", per="strong", at_least=1.5),
             Row("the same on a single node, without replication", "unreplicated"),
@@ -40,6 +42,7 @@ GROUPS = {
     "ranges": Group(
         _both(measurements.many_ranges),
         [
+            Row("puts/s, one range", "ordered"),
             Row("puts/s, `hash(16)`", "hash(16)"),
             Row("… relative to one range", "hash(16)", per="ordered", at_least=0.85),
             Row("puts/s, `hash(256)`", "hash(256)"),
@@ -74,6 +77,9 @@ GROUPS = {
             Row("… relative to etcd", "puts", per_store=ETCD, at_least=3),
             Row("etcd's benchmark, linearizable reads/s", "reads"),
             Row("… relative to etcd", "reads", per_store=ETCD, at_least=1.8),
+            Row("etcd's benchmark, serializable reads/s of an absent key", "empty"),
+            Row("… relative to etcd's puts", "empty", per="puts", per_store=ETCD),
+            Row("… relative to etcd's linearizable reads", "empty", per="reads", per_store=ETCD),
         ],
     ),
     "join": Group(

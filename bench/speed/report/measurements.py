@@ -41,19 +41,22 @@ def eventual_puts(server: str, settings: Settings) -> Figures:
             if (mode, level) == ("mixed", "eventual:one"):
                 backlog_seconds = wait_until("absorption", lambda: overlay_rows(cluster) == 0)
                 lag_seconds = lag_p99(cluster)
-    # An upper bound: with replication, the same cores must do this work and more.
-    with local_cluster(server, ["--nodes", "1"], client=settings.binary) as cluster:
-        cluster.create("alone", "--mode", "eventual")
-        alone = Load(settings.seconds, keyspace="alone", level="eventual:one").run(cluster)
+    # Upper bounds: with replication, the same cores must do this work and more.
+    alone = {}
+    for mode in ("eventual", "mixed"):
+        with local_cluster(server, ["--nodes", "1"], client=settings.binary) as cluster:
+            cluster.create("alone", "--mode", mode)
+            alone[mode] = Load(settings.seconds, keyspace="alone", level="eventual:one").run(cluster)
     strong, eventual, mixed = (result.per_second for result in results.values())
     return {
         "strong": strong,
         "mixed": mixed,
         "eventual": eventual,
-        "unreplicated": alone.per_second,
+        "unreplicated": alone["eventual"].per_second,
+        "unreplicated mixed": alone["mixed"].per_second,
         "lag": lag_seconds,
         "backlog": backlog_seconds,
-        "errors": sum(result.errors for result in [*results.values(), alone]),
+        "errors": sum(result.errors for result in [*results.values(), *alone.values()]),
     }
 
 
@@ -148,6 +151,7 @@ def _etcd_benchmark(endpoints: Sequence[str], settings: Settings) -> Figures:
     etcd.prepare(endpoints)
     requests = round(settings.seconds * ETCD_REQUESTS_PER_SECOND)
     return {
+        "empty": etcd.benchmark(settings.etcd_benchmark, endpoints, etcd.EMPTY_READS, requests),
         "puts": etcd.benchmark(settings.etcd_benchmark, endpoints, etcd.PUTS, requests),
         "reads": etcd.benchmark(settings.etcd_benchmark, endpoints, etcd.READS, requests),
     }
