@@ -33,7 +33,7 @@ pub(in crate::cli) enum RangeCommand {
   quorate ranges --keyspace orders
 
 Keys from KEY onwards move to a separate range. Clients are served during the split, which
-continues if this command is interrupted. `range merge` undoes it.")]
+continues if this command is interrupted. `range merge` undoes it, except in mode eventual.")]
 pub(in crate::cli) struct SplitArgs {
     /// First key of the right half (used as raw bytes)
     key: OsString,
