@@ -251,8 +251,8 @@ mod tests {
                 accepted += u32::from(is_valid);
             }
         }
-        // With a log: nothing, split, together, a quota, or split and a quota. Without one: nothing or eviction.
-        assert_eq!(accepted, 5 + 5 + 2);
+        // With a log: nothing, split, together, a quota, or split and a quota. Without one: all but a quota.
+        assert_eq!(accepted, 5 + 5 + 4);
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Measures openraft alone, as a lower bound on what a range costs: `openraft-floor GROUPS`. Needs Linux.
+//! Measures openraft alone, as a lower bound on what a range costs. Needs Linux:
+//! `cargo bench -p quorate-raft --bench openraft_floor -- [GROUPS]`.
 //!
 //! Each group has three replicas in this process. A burst of 256 puts goes to random groups, and all puts of a
 //! group share one entry, which is the best that batching can do. Everything runs on one thread and never
@@ -10,16 +11,19 @@ mod stubs;
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::io::Write;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use openraft::{Config, ServerState, SnapshotPolicy};
 use quorate_allocator as _;
-use rand::RngExt;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
 use crate::stubs::{Log, Machine, Members, Raft};
 
+const GROUPS_DEFAULT: usize = 256;
 const REPLICAS: u64 = 3;
 const PUTS_IN_FLIGHT: usize = 256;
 const DURATION: Duration = Duration::from_secs(2);
@@ -49,9 +53,7 @@ fn resident_kilobytes() -> Result<f64, Box<dyn Error>> {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
     let groups = std::env::args().nth(1).and_then(|it| it.parse().ok());
-    let groups: usize = groups
-        .filter(|groups| *groups > 0)
-        .ok_or("usage: openraft-floor GROUPS")?;
+    let groups = groups.map_or(GROUPS_DEFAULT, NonZeroUsize::get);
     let config = Config {
         // Without heartbeats, the leaders' leases must outlast the run.
         enable_tick: false,
@@ -68,7 +70,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     let replicas = groups as f64 * REPLICAS as f64;
     let kilobytes = (resident_kilobytes()? - before) * 1.024 / replicas;
-    let (mut random, started, mut bursts) = (rand::rng(), Instant::now(), 0);
+    let (mut random, started, mut bursts) = (StdRng::seed_from_u64(0), Instant::now(), 0);
     while started.elapsed() < DURATION {
         let chosen = (0..PUTS_IN_FLIGHT).map(|_| random.random_range(0..groups));
         let chosen = BTreeSet::from_iter(chosen).into_iter();
