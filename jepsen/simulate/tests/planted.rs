@@ -82,12 +82,18 @@ fn inconsistent_indexes_are_detected() {
     assert_detected(0, Family::All, Workload::Unique, Bug::IgnoreClaims);
 }
 
+/// Release 2 had this bug. It is too rare for the default sweep to find it reliably.
+#[test]
+#[ignore = "slow: searches many seeds"]
+fn token_applied_to_another_range_is_detected() {
+    assert_detected(178, Family::All, Workload::Tokens, Bug::TokenInAnyRange);
+}
+
 /// The simulator passed while release 2 had these bugs. Each seed is from the default sweep.
 #[test]
 #[ignore = "slow"]
 fn default_seeds_detect_bugs_of_release_2() {
     for (seed, bug) in [
-        (174, Bug::TokenInAnyRange),
         (97, Bug::UnverifiedSnapshot),
         (152, Bug::TransferWithoutTimeout),
         (10, Bug::AbsorbWholeKeys),
