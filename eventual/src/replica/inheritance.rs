@@ -4,7 +4,6 @@
 
 use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
 use quorate_types::causal::{Actor, Clock, Dots, KeyState, Record};
 
 use super::{Replica, State, SyncHandle};
@@ -129,7 +128,7 @@ impl Replica {
             let (key, record) = (RowKeys::key_of(&row), Record::default().encode());
             self.receive(&[Step::Seed { key, record }])
         })?;
-        let clock: Bytes = Clock::default().encode();
+        let clock = Clock::default().encode();
         self.receive(&[Step::Inherit { clock }])
     }
 }

@@ -119,12 +119,21 @@ impl Replica {
 
     /// A page of rows of any kind.
     pub(super) fn page(&self, start: Bytes, end: Bytes) -> Result<ScanPage, EventualError> {
+        self.page_of((start, end), PAGE_ROWS_MAX)
+    }
+
+    /// Like [`Replica::page`], with at most `rows_max` rows.
+    pub(super) fn page_of(
+        &self,
+        (start, end): (Bytes, Bytes),
+        rows_max: usize,
+    ) -> Result<ScanPage, EventualError> {
         Ok(self.table.scan(&ScanRequest {
             start,
             end,
             reverse: false,
             at: None,
-            rows_max: PAGE_ROWS_MAX,
+            rows_max,
             bytes_max: PAGE_BYTES_MAX,
             keys_only: false,
         })?)

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_storage::engine::{Change, ScanPage, ScanRequest};
+use quorate_storage::engine::Change;
 use quorate_types::causal::Record;
 use quorate_types::key::key_of_record;
 use quorate_types::planted::{Bug, is_planted};
@@ -286,18 +286,6 @@ impl Replica {
         Ok(PageOutcome::Transferred { bytes, completes })
     }
 
-    fn scan_rows(&self, rows: (Bytes, Bytes), rows_max: usize) -> Result<ScanPage, EventualError> {
-        Ok(self.table.scan(&ScanRequest {
-            start: rows.0,
-            end: rows.1,
-            reverse: false,
-            at: None,
-            rows_max,
-            bytes_max: PAGE_BYTES_MAX,
-            keys_only: false,
-        })?)
-    }
-
     /// The first records in `from..end`. An empty `end` is unbounded.
     fn records_page(
         &self,
@@ -309,7 +297,7 @@ impl Replica {
         if !end.is_empty() {
             rows.1 = self.rows.record(end);
         }
-        let page = self.scan_rows(rows, rows_max)?;
+        let page = self.page_of(rows, rows_max)?;
         let records = page.rows.into_iter();
         let records = records.map(|(row, version)| (RowKeys::key_of(&row), version.value));
         Ok(RecordsPage {
@@ -400,7 +388,7 @@ impl Replica {
         from: &Bytes,
         rows_max: usize,
     ) -> Result<PlannedPage, EventualError> {
-        let page = self.scan_rows((from.clone(), self.rows.hints().1), rows_max)?;
+        let page = self.page_of((from.clone(), self.rows.hints().1), rows_max)?;
         let (mut hints, mut bytes) = (Vec::new(), 0);
         for (row, version) in page.rows {
             let dot = RowKeys::dot_of(&row).ok_or(EventualError::CorruptRow("hint key"))?;
