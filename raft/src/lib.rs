@@ -31,10 +31,18 @@ pub use node::{
     StartError,
 };
 
-/// The openraft-facing types, exported only for openraft's conformance suite.
+/// Exported only for this crate's tests, which include openraft's conformance suite.
 #[doc(hidden)]
 pub mod testing {
     pub use crate::consensus::log_store::LogStore;
     pub use crate::consensus::state_machine::RangeMachine;
     pub use crate::consensus::types::Consensus;
+
+    /// Blocks a replica's apply task for `duration`, as a slow flush does. Returns when it continues.
+    pub async fn pause_apply(group: &crate::Group, duration: std::time::Duration) {
+        let raft = &group.raft;
+        let paused = raft.with_state_machine(move |_| Box::pin(tokio::time::sleep(duration)));
+        // A stopped replica applies nothing.
+        let _ = paused.await;
+    }
 }

@@ -105,6 +105,11 @@ impl ReplicationState {
         self.majority_memory.load(Ordering::Relaxed)
     }
 
+    /// A follower's last reported memory usage for unflushed data, in percent.
+    pub(crate) fn memory_of(&self, node: NodeId) -> u32 {
+        self.memory.lock().get(&node).copied().unwrap_or(0)
+    }
+
     /// The last index that a follower has acknowledged to this node, in any term.
     pub(super) fn match_index(&self, node: NodeId) -> u64 {
         self.match_index.lock().get(&node).map_or(0, |id| id.index)

@@ -26,6 +26,7 @@ use crate::consensus::types::{
     Consensus, LogId, Membership, Reply, SnapshotMeta, StoredMembership, log_id, log_id_term,
     membership_from_wire, membership_to_wire,
 };
+use crate::group::backpressure::FOLLOWER_MEMORY_PERCENT_MAX;
 use crate::machine::CorruptMeta;
 use crate::machine::leases::Lease;
 use crate::machine::{Machine, Results, successor_meta};
@@ -299,8 +300,14 @@ impl RangeMachine {
         entries: &mut Vec<EntryResponder<Consensus>>,
     ) -> Result<(), io::Error> {
         loop {
+            let has_proposer = entries.iter().any(|(_, responder)| responder.is_some());
             self.apply_batch(entries)?;
-            self.flush_if_full().await?;
+            let percent_max = if has_proposer {
+                100
+            } else {
+                FOLLOWER_MEMORY_PERCENT_MAX
+            };
+            self.flush_if_full(percent_max).await?;
             if entries.is_empty() {
                 return Ok(());
             }
@@ -399,10 +406,13 @@ impl RangeMachine {
         records
     }
 
-    /// Waits for a flush if memory is full. A slow follower, or a node replaying its log at startup, cannot
-    /// apply backpressure by rejecting clients.
-    async fn flush_if_full(&mut self) -> Result<(), io::Error> {
-        if let Some(applied) = self.applied.filter(|_| self.shared.table.must_wait()) {
+    /// Waits for a flush if `percent_max` of the memory is used. A slow follower, or a node replaying its log at
+    /// startup, cannot apply backpressure by rejecting clients.
+    async fn flush_if_full(&mut self, percent_max: usize) -> Result<(), io::Error> {
+        if let Some(applied) = self
+            .applied
+            .filter(|_| self.shared.table.must_wait(percent_max))
+        {
             self.freeze();
             let flushed = self.shared.table.flushed(position(&applied)).await;
             flushed.map_err(io::Error::other)?;

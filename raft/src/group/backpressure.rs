@@ -1,7 +1,7 @@
 //! Write backpressure for when the engine's flushes fall behind. Unflushed writes occupy memory, and must be
 //! replayed from the log after a restart.
 //!
-//! Writers are throttled first: starting at twice the flush rate, the allowed rate falls as memory fills.
+//! Writers are throttled first: starting at three times the flush rate, the allowed rate falls as memory fills.
 //! Once memory is full, writes are rejected with a retry delay. This applies to proposals, and to eventual
 //! writes at their coordinator. Committed entries are always applied (`state_machine` describes how apply
 //! waits).
@@ -26,17 +26,52 @@ pub struct MemoryFull {
 const THROTTLE_THRESHOLD: f64 = 0.6;
 /// Delays up to this length are skipped, because timers are not precise enough.
 const DELAY_MIN: Duration = Duration::from_millis(5);
-/// Maximum delay. A write that would wait longer is rejected.
-const DELAY_MAX: Duration = Duration::from_millis(500);
-/// Cap on the memory usage that followers contribute to throttling, as a fraction.
-const FOLLOWER_USAGE_MAX: f64 = 0.95;
+/// A write may always wait this long. It is also the longest pause that one write imposes on the next.
+const DELAY_PERMITTED: Duration = Duration::from_millis(500);
+/// A write may wait for half of its remaining time, up to this long. Otherwise it is rejected.
+const DELAY_MAX: Duration = Duration::from_secs(2);
+/// The allowed rate at [`THROTTLE_THRESHOLD`], as a multiple of the flush rate.
+const INITIAL_RATE_FACTOR: f64 = 3.0;
+/// At this memory usage, a node stops applying entries that no client waits for. The rest is reserved for the
+/// ranges that it leads, whose writes would otherwise be rejected while other leaders fill its memory. Leaders
+/// that need such a follower admit about a quarter of the flush rate.
+pub(crate) const FOLLOWER_MEMORY_PERCENT_MAX: usize = 88;
+/// The memory usage that is assumed for a draining range. It allows about a fifteenth of the flush rate.
+const DRAINING_USAGE: f64 = 0.94;
 /// The retry delay when memory is full.
 const FULL_RETRY_AFTER: Duration = Duration::from_millis(200);
-/// Lower bound on the estimated flush rate, in bytes of memory per second. A node that has just started
-/// flushing has no better estimate.
-const FLUSH_RATE_MIN: f64 = (4 << 20) as f64;
+/// The estimated flush rate before the first flush, in bytes of memory per second.
+const FLUSH_RATE_INITIAL: f64 = (4 << 20) as f64;
+/// Lower bound on that estimate, which idle periods reduce.
+const FLUSH_RATE_MIN: f64 = (1 << 20) as f64;
+/// The estimate averages over about this many seconds.
+const FLUSH_RATE_WINDOW_SECONDS: f64 = 10.0;
 /// Memory overhead per write, in bytes.
 const WRITE_OVERHEAD_BYTES: usize = 128;
+
+/// Whether a node's flushes have fallen behind, given its memory usage in percent.
+pub(crate) fn is_behind(memory_percent: u32) -> bool {
+    f64::from(memory_percent) / 100.0 >= THROTTLE_THRESHOLD
+}
+
+/// A range's reasons to throttle writes, in addition to the node's own memory usage.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RangePressure {
+    /// The highest memory usage among the followers needed for a majority, in percent.
+    pub(crate) followers_percent: u32,
+    /// Whether the range must flush faster than it is written, because it is about to split or merge.
+    pub(crate) is_draining: bool,
+}
+
+impl RangePressure {
+    /// The equivalent memory usage, as a fraction. It slows writers down, but never counts as full.
+    fn usage(self) -> f64 {
+        if self.is_draining {
+            return DRAINING_USAGE;
+        }
+        f64::from(self.followers_percent).min(FOLLOWER_MEMORY_PERCENT_MAX as f64) / 100.0
+    }
+}
 
 /// The rate limiter shared by all writers.
 pub(crate) struct WriteThrottle {
@@ -60,7 +95,7 @@ impl WriteThrottle {
             engine,
             pace: Mutex::new(RateState {
                 next: now,
-                rate: FLUSH_RATE_MIN,
+                rate: FLUSH_RATE_INITIAL,
                 last_flush: (now, 0),
             }),
         }
@@ -88,10 +123,10 @@ impl WriteThrottle {
     pub(crate) async fn throttle(
         &self,
         bytes: usize,
-        followers_percent: u32,
+        pressure: RangePressure,
         deadline: Instant,
     ) -> Result<(), MemoryFull> {
-        match self.admit(bytes, followers_percent) {
+        match self.admit(bytes, pressure, deadline) {
             Ok(None) => Ok(()),
             // Boxed: this is rare, and every write's future would be as large.
             Ok(Some(until)) => {
@@ -105,40 +140,46 @@ impl WriteThrottle {
         }
     }
 
-    /// Returns when a write of `bytes` bytes may proceed, or `None` if it need not wait. `followers_percent`
-    /// is the highest memory usage among the followers needed for a majority.
+    /// Returns when a write of `bytes` bytes may proceed, or `None` if it need not wait.
     ///
     /// # Errors
     /// The write is rejected, and may be retried after the returned delay.
-    fn admit(&self, bytes: usize, followers_percent: u32) -> Result<Option<Instant>, Duration> {
-        let followers = f64::from(followers_percent) / 100.0;
-        let used = self.memory_used();
-        if used.max(followers) < THROTTLE_THRESHOLD {
+    fn admit(
+        &self,
+        bytes: usize,
+        pressure: RangePressure,
+        deadline: Instant,
+    ) -> Result<Option<Instant>, Duration> {
+        let used = self.memory_used().max(pressure.usage());
+        if used < THROTTLE_THRESHOLD {
             return Ok(None);
         }
         if used >= 1.0 {
             return Err(FULL_RETRY_AFTER);
         }
-        // Followers wait for their own disks, so they slow writers down but do not count as full.
-        let used = used.max(followers.min(FOLLOWER_USAGE_MAX));
         let now = Instant::now();
         let mut pace = self.pace.lock();
         pace.measure(now, self.engine.flushed_bytes());
         let start = pace.next.max(now);
         let delay = start - now;
-        if delay > DELAY_MAX {
+        let remaining = deadline.saturating_duration_since(now);
+        if delay > (remaining / 2).clamp(DELAY_PERMITTED, DELAY_MAX) {
             return Err(delay);
         }
-        // The rate falls linearly from twice the flush rate to zero.
-        let rate = pace.rate * 2.0 * (1.0 - used) / (1.0 - THROTTLE_THRESHOLD);
+        // A flush frees memory only when it ends, and the leaders on other nodes fill it too. With a linear
+        // rate, the free memory would shrink exponentially, and run out during a long flush.
+        let free = (1.0 - used) / (1.0 - THROTTLE_THRESHOLD);
+        let rate = pace.rate * INITIAL_RATE_FACTOR * free * free;
         let cost_seconds = (bytes + WRITE_OVERHEAD_BYTES) as f64 / rate;
-        pace.next = start + Duration::from_secs_f64(cost_seconds.min(DELAY_MAX.as_secs_f64()));
+        pace.next =
+            start + Duration::from_secs_f64(cost_seconds.min(DELAY_PERMITTED.as_secs_f64()));
         Ok((delay > DELAY_MIN).then_some(start))
     }
 }
 
 impl RateState {
-    /// Flushes free memory in large steps, so the estimate is updated only after a step.
+    /// Flushes free memory in large steps, so the estimate is updated only after a step. Each step is
+    /// weighted by its duration, because small flushes of other files end during a large one.
     fn measure(&mut self, now: Instant, flushed: u64) {
         let (since, before) = self.last_flush;
         if flushed == before {
@@ -146,7 +187,8 @@ impl RateState {
         }
         let elapsed = now.duration_since(since).as_secs_f64().max(0.001);
         let rate = (flushed - before) as f64 / elapsed;
-        self.rate = f64::midpoint(self.rate, rate).max(FLUSH_RATE_MIN);
+        let weight = (elapsed / FLUSH_RATE_WINDOW_SECONDS).min(0.5);
+        self.rate = (self.rate + (rate - self.rate) * weight).max(FLUSH_RATE_MIN);
         self.last_flush = (now, flushed);
     }
 }
@@ -210,38 +252,52 @@ mod tests {
     /// More writes than any throttled rate admits.
     const MANY: u32 = 1_000_000;
 
-    /// Writes until `percent` of the memory is used.
-    fn fill(table: &RangeTable, index: &mut u64, percent: usize) {
-        while table.backlog_bytes() * 100 < MEMORY_BYTES * percent {
-            *index += 1;
-            let version = Version {
-                revision: *index,
+    fn open(memory_bytes_max: usize) -> (WriteThrottle, RangeTable) {
+        let options = EngineOptions {
+            memory_bytes_max,
+            ..EngineOptions::default()
+        };
+        let engine = Engine::open(Arc::new(SimDisk::new()), Path::new("/e"), options).unwrap();
+        let table = engine.open_range(1, (Bytes::new(), Bytes::new())).unwrap();
+        (WriteThrottle::new(engine), table)
+    }
+
+    /// Applies a put of 1,000 bytes to a new key.
+    fn put(table: &RangeTable) {
+        let index = table.applied().map_or(1, |at| at.index + 1);
+        let put = Change::Put {
+            key: Bytes::copy_from_slice(&index.to_be_bytes()),
+            version: Version {
+                revision: index,
                 expiry: None,
-                value: vec![7; 1000].into(),
+                value: Bytes::from_static(&[7; 1000]),
                 causal: None,
-            };
-            let key = Bytes::copy_from_slice(&index.to_be_bytes());
-            let position = Position {
-                term: 1,
-                index: *index,
-            };
-            table.apply(
-                position,
-                vec![Change::Put {
-                    key,
-                    version,
-                    author: Author::NONE,
-                }],
-            );
+            },
+            author: Author::NONE,
+        };
+        table.apply(Position { term: 1, index }, vec![put]);
+    }
+
+    /// Writes until `percent` of the memory is used.
+    fn fill(table: &RangeTable, percent: usize) {
+        while table.backlog_bytes() * 100 < MEMORY_BYTES * percent {
+            put(table);
+        }
+    }
+
+    fn followers(followers_percent: u32) -> RangePressure {
+        RangePressure {
+            followers_percent,
+            is_draining: false,
         }
     }
 
     /// How many sequential writes are admitted in one second.
-    async fn admitted_per_second(backlog: &WriteThrottle, followers: u32) -> u32 {
+    async fn admitted_per_second(backlog: &WriteThrottle, pressure: RangePressure) -> u32 {
         let end = Instant::now() + Duration::from_secs(1);
         let mut count = 0;
         while Instant::now() < end && count < MANY {
-            match backlog.admit(1000, followers) {
+            match backlog.admit(1000, pressure, end) {
                 Ok(None) => {}
                 Ok(Some(until)) => tokio::time::sleep_until(until).await,
                 Err(_) => return count,
@@ -252,18 +308,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn writers_are_throttled_progressively_before_rejection() {
-        let options = EngineOptions {
-            memory_bytes_max: MEMORY_BYTES,
-            ..EngineOptions::default()
+    async fn memory_lasts_through_a_long_flush_with_three_leaders() {
+        let (backlog, table) = open(EngineOptions::default().memory_bytes_max);
+        let flush_ends = Instant::now() + Duration::from_secs(30);
+        let writer = async || {
+            while Instant::now() < flush_ends {
+                let deadline = Instant::now() + Duration::from_secs(5);
+                let admitted = backlog.throttle(1000, followers(0), deadline).await;
+                assert_eq!(admitted, Ok(()), "{} % used", backlog.memory_percent());
+                // The two other leaders admit as much.
+                (0..3).for_each(|_| put(&table));
+            }
         };
-        let engine = Engine::open(Arc::new(SimDisk::new()), Path::new("/e"), options).unwrap();
-        let table = engine.open_range(1, (Bytes::new(), Bytes::new())).unwrap();
-        let backlog = WriteThrottle::new(engine);
-        let (mut index, mut admitted) = (0, Vec::new());
+        futures::future::join_all((0..16).map(|_| writer())).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writers_are_throttled_progressively_before_rejection() {
+        let (backlog, table) = open(MEMORY_BYTES);
+        let mut admitted = Vec::new();
         for percent in [50, 65, 80, 95, 100] {
-            fill(&table, &mut index, percent);
-            admitted.push(admitted_per_second(&backlog, 0).await);
+            fill(&table, percent);
+            admitted.push(admitted_per_second(&backlog, followers(0)).await);
         }
         assert_eq!((admitted[0], admitted[4]), (MANY, 0), "{admitted:?}");
         assert!(
@@ -276,9 +342,15 @@ mod tests {
         );
         // The disk has caught up.
         table.flush_all(vec![]).await.unwrap();
-        assert_eq!(admitted_per_second(&backlog, 50).await, MANY);
+        assert_eq!(admitted_per_second(&backlog, followers(50)).await, MANY);
         // The followers needed for a majority also throttle writes.
-        let held = admitted_per_second(&backlog, 100).await;
+        let held = admitted_per_second(&backlog, followers(100)).await;
         assert!(held > 0 && held < admitted[2], "{held} of {admitted:?}");
+        let draining = RangePressure {
+            is_draining: true,
+            ..RangePressure::default()
+        };
+        let drained = admitted_per_second(&backlog, draining).await;
+        assert!(drained > 0 && drained < held / 2, "{drained} of {held}");
     }
 }

@@ -182,6 +182,13 @@ impl Group {
         metrics.running_state.is_err()
     }
 
+    /// Whether a node's replica may have a long queue of entries to apply, because it waits for flushes. As
+    /// the leader, it could not serve requests until that queue is empty.
+    pub(crate) fn may_lag_in_apply(&self, node: NodeId) -> bool {
+        // A quiesced range gets no new reports, and has had nothing to apply.
+        !self.is_quiesced() && super::backpressure::is_behind(self.replication.memory_of(node))
+    }
+
     /// Whether a node's replica is caught up enough to take over leadership.
     pub(crate) fn is_nearly_caught_up(&self, node: NodeId) -> bool {
         let (matched, last_index) = self.replication_progress(Some(self.member_id(node)));

@@ -47,7 +47,7 @@ use crate::consensus::pace::Pace;
 use crate::consensus::recent_events::Subscriber;
 use crate::consensus::state_machine::{AppliedState, RangeMachine, SharedState};
 use crate::consensus::types::{CommandBytes, Consensus, LogId, vote_to_wire};
-use crate::group::backpressure::{WriteThrottle, is_throttled};
+use crate::group::backpressure::{RangePressure, WriteThrottle, is_throttled};
 use crate::group::claims::Claims;
 use crate::group::delegated_snapshots::DelegatedTransfers;
 use crate::group::leadership::Leadership;
@@ -392,8 +392,11 @@ impl Group {
             return Err(ProposeError::TooLarge { bytes });
         }
         if admission.is_throttled {
-            let followers = self.replication.majority_memory();
-            let held = self.backlog.throttle(bytes.len(), followers, deadline);
+            let pressure = RangePressure {
+                followers_percent: self.replication.majority_memory(),
+                is_draining: self.split_state.is_draining.load(Ordering::Relaxed),
+            };
+            let held = self.backlog.throttle(bytes.len(), pressure, deadline);
             held.await.map_err(|full| ProposeError::Overloaded {
                 limit_bytes: full.limit_bytes,
                 retry_after: full.retry_after,

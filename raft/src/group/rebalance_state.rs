@@ -45,6 +45,8 @@ const NOTICE_MAX: Duration = Duration::from_secs(3);
 pub(crate) struct SplitState {
     /// The catalog epoch and time at which the leader learned of the end, and when all nodes knew of it.
     noticed: Mutex<Option<Notice>>,
+    /// Set while the leader throttles the range's writes, so that its flushes catch up before the end.
+    pub(crate) is_draining: AtomicBool,
 }
 
 #[derive(Clone, Copy)]

@@ -72,7 +72,7 @@ async fn hash(
             next = Some(start);
             break;
         }
-        let page = table.scan(&ScanRequest {
+        let page = table.maintenance_scan(&ScanRequest {
             start,
             end: end.clone(),
             reverse: false,

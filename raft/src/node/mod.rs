@@ -57,7 +57,7 @@ use crate::consensus::log_store::LogStore;
 use crate::consensus::network::NetworkFactory;
 use crate::consensus::pace::{self, Pace};
 use crate::consensus::state_machine::{ChangeHook, RangeMachine};
-use crate::group::backpressure::{MemoryFull, WriteThrottle};
+use crate::group::backpressure::{MemoryFull, RangePressure, WriteThrottle};
 use crate::group::claims::Claims;
 use crate::group::delegated_snapshots::DelegatedTransfers;
 use crate::group::leadership::Leadership;
@@ -85,6 +85,9 @@ use crate::node::status::{DiskSpace, DiskSpaceProbe, NodeLoad, NodeLoadProbe};
 
 /// Maximum entries per AppendEntries request.
 const APPEND_ENTRIES_MAX: u64 = 4096;
+/// Commits that may await apply before a replica stops responding to its leader. Apply can wait for a flush
+/// for a minute. A queued commit takes about 200 bytes.
+const UNAPPLIED_COMMITS_MAX: u64 = 1 << 16;
 /// A follower that lags by more entries than this gets a snapshot.
 const LAG_ENTRIES_MAX: u64 = 20_000;
 
@@ -309,6 +312,7 @@ fn config(options: &RaftNodeOptions) -> Result<Arc<Config>, StartError> {
         max_in_snapshot_log_to_keep: options.retained_entries,
         replication_lag_threshold: LAG_ENTRIES_MAX,
         max_payload_entries: APPEND_ENTRIES_MAX,
+        state_machine_channel_size: Some(UNAPPLIED_COMMITS_MAX),
         // Pre-vote keeps a node that cannot win an election from disrupting the leader.
         enable_pre_vote: Some(true),
         // A leader that resumed its term after a restart could have a commit index below writes that it has
@@ -451,7 +455,10 @@ impl RaftNode {
     /// # Errors
     /// Memory is full. The write may be retried later.
     pub async fn throttle_write(&self, bytes: usize, deadline: Instant) -> Result<(), MemoryFull> {
-        self.inner.throttle.throttle(bytes, 0, deadline).await
+        let throttle = &self.inner.throttle;
+        throttle
+            .throttle(bytes, RangePressure::default(), deadline)
+            .await
     }
 
     /// A hybrid logical clock timestamp, greater than all earlier ones from this node.

@@ -25,6 +25,7 @@ mod power;
 mod quiescence;
 mod restarts;
 mod sender;
+mod slow_apply;
 mod snapshot_reads;
 mod snapshots;
 mod stale;

@@ -259,14 +259,14 @@ impl RangeTable {
     }
 
     /// Backpressure: whether the writer should call [`RangeTable::freeze`] and wait for the flush
-    /// before it applies more. True if the memory budget is exhausted and this range uses at least
-    /// the average share. Applying itself never blocks.
+    /// before it applies more. True if `percent_max` of the memory budget is used, and this range
+    /// uses at least the average share. Applying itself never blocks.
     ///
     /// Flushes do not depend on the waiting writers, so this cannot deadlock.
-    pub fn must_wait(&self) -> bool {
+    pub fn must_wait(&self, percent_max: usize) -> bool {
         let common = &self.engine.common;
         let used = common.memory_bytes();
-        used >= common.options.memory_bytes_max
+        used.saturating_mul(100) >= common.options.memory_bytes_max.saturating_mul(percent_max)
             && self.range.state.read().memory_bytes() >= used / self.engine.range_count().max(1)
     }
 }
@@ -370,10 +370,19 @@ impl RangeTable {
     /// # Errors
     /// As [`RangeTable::get_at`].
     pub fn scan(&self, request: &ScanRequest) -> Result<ScanPage, EngineError> {
+        self.range.scans.fetch_add(1, Ordering::Relaxed);
+        self.maintenance_scan(request)
+    }
+
+    /// As [`RangeTable::scan`], for work that no client waits for. Frequent scans make flushes favor
+    /// scans over writes, but these do not count.
+    ///
+    /// # Errors
+    /// As [`RangeTable::get_at`].
+    pub fn maintenance_scan(&self, request: &ScanRequest) -> Result<ScanPage, EngineError> {
         let state = self.state()?;
         let spec = ScanSpec::new(state.lineage(self.range.id), &self.range.interval, request);
         check_floor(&state, request.at)?;
-        self.range.scans.fetch_add(1, Ordering::Relaxed);
         let layers = state.tables_newest_first();
         let view = state.view.clone();
         let snapshot = Snapshot::take(&spec, request.rows_max, &state.active, layers, view);

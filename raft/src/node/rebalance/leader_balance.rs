@@ -90,6 +90,7 @@ impl Inner {
                         && is_in_region
                         && weight(*node) > 0.0
                         && group.is_nearly_caught_up(*node)
+                        && !group.may_lag_in_apply(*node)
                         && self.can_lead(&group, *node)
                 });
                 let led = |node: &NodeId| {

@@ -18,13 +18,16 @@ use tokio::time::Instant;
 
 use crate::consensus::state_machine::EndHook;
 use crate::consensus::types::log_id_term;
-use crate::group::Group;
+use crate::group::{Group, backpressure};
 use crate::node::{Inner, RaftNode, StartError};
 
 /// A range with more unflushed bytes than this flushes before it ends, for at most the time below.
 const FLUSH_AHEAD_BYTES: usize = 128 << 10;
 const FLUSH_AHEAD_MAX: Duration = Duration::from_secs(2);
 const FLUSH_AHEAD_PAUSE: Duration = Duration::from_millis(25);
+/// If more than this is still unflushed then, the range throttles its writers, for at most the time below.
+const DRAIN_BYTES: usize = 1 << 20;
+const DRAIN_MAX: Duration = Duration::from_secs(60);
 const END_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time allowed per election in a successor range, plus two round trips. The next attempt discards its votes.
 const CAMPAIGN_PAUSE: Duration = Duration::from_millis(100);
@@ -307,13 +310,32 @@ impl Group {
         }
     }
 
-    /// Flushes until little data remains, with a time limit in case writers outpace the disk.
+    /// Flushes until little data remains. If writers outpace the disk, it slows them down, because they
+    /// would otherwise time out during the final flush.
     async fn await_flushed(&self) {
         let until = Instant::now() + FLUSH_AHEAD_MAX;
         while !self.is_flushed_enough() && Instant::now() < until {
             self.flush().await;
             tokio::time::sleep(FLUSH_AHEAD_PAUSE).await;
         }
+        if self.table().memory_bytes() > DRAIN_BYTES {
+            self.drain().await;
+        }
+    }
+
+    /// Throttles the range's writers until this leader and a majority have caught up with their flushes.
+    async fn drain(&self) {
+        let until = Instant::now() + DRAIN_MAX;
+        let is_behind = || {
+            self.table().memory_bytes() > DRAIN_BYTES
+                || backpressure::is_behind(self.replication.majority_memory())
+        };
+        self.split_state.is_draining.store(true, Ordering::Relaxed);
+        while self.is_leader() && is_behind() && Instant::now() < until {
+            self.flush().await;
+            tokio::time::sleep(FLUSH_AHEAD_PAUSE).await;
+        }
+        self.split_state.is_draining.store(false, Ordering::Relaxed);
     }
 
     /// If the range has ended in a merge, returns its neighbour and the merged range.
