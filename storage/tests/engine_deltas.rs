@@ -3,13 +3,19 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::engine_kit::{Model, RANGE, TestEngine, interval, options};
 use quorate_seeds::seeds;
 use quorate_storage::disk::SimDisk;
 use quorate_storage::disk::sim::SeededRng;
-use quorate_storage::engine::{DeltaOptions, EngineError, EngineOptions, RangeTable, ScanRequest};
+use quorate_storage::engine::{
+    Change, DeltaOptions, Engine, EngineError, EngineOptions, Position, RangeTable, ScanRequest,
+    Version,
+};
+use quorate_types::Author;
 
 const KEYS: u64 = 1500;
 
@@ -127,41 +133,101 @@ async fn compaction_does_not_resurrect_a_dropped_range() {
     assert_matches(&table, &Model::default());
 }
 
-#[tokio::test]
-async fn only_many_scattered_small_rows_go_to_a_run() {
-    let has_run = async |keys: Vec<u64>, value_bytes, scans| {
-        let deltas = DeltaOptions {
+/// Whether puts to `keys` go to a run, in a range that has all keys. `read` runs before each flush.
+async fn has_run(
+    memory_bytes_max: usize,
+    keys: impl Iterator<Item = u64>,
+    value_bytes: usize,
+    read: impl Fn(&RangeTable),
+) -> bool {
+    let options = EngineOptions {
+        deltas: DeltaOptions {
             run_rows_min: 50,
             ..DeltaOptions::default()
-        };
-        let opened = TestEngine::new(
-            &SimDisk::new(),
-            EngineOptions {
-                deltas,
-                ..large_steps()
-            },
-        );
-        let (table, mut model) = (&opened.table, Model::default());
-        for keys in [(0..KEYS).collect(), keys] {
-            for key in keys {
-                let change = model.put(key, vec![7; value_bytes].into());
-                table.apply(model.position, vec![change]);
-            }
-            for _ in 0..scans {
-                table.scan(&ScanRequest::default()).unwrap();
-            }
-            table.flush_all(vec![]).await.unwrap();
-        }
-        opened.engine.stats().delta_runs > 0
+        },
+        memory_bytes_max,
+        ..large_steps()
     };
-    let every = |step| (0..KEYS).step_by(step).collect();
-    assert!(has_run(every(10), 256, 0).await);
-    assert!(!has_run(every(2), 256, 0).await, "dense keys");
-    assert!(
-        !has_run((KEYS..2 * KEYS).collect(), 256, 0).await,
-        "appended keys"
-    );
-    assert!(!has_run(every(100), 256, 0).await, "few keys");
-    assert!(!has_run(every(10), 1500, 0).await, "large values");
-    assert!(!has_run(every(10), 256, 3).await, "frequent scans");
+    let opened = TestEngine::new(&SimDisk::new(), options);
+    let (table, mut model) = (&opened.table, Model::default());
+    for keys in [Vec::from_iter(0..KEYS), keys.collect()] {
+        for key in keys {
+            let change = model.put(key, vec![7; value_bytes].into());
+            table.apply(model.position, vec![change]);
+        }
+        read(table);
+        table.flush_all(vec![]).await.unwrap();
+    }
+    opened.engine.stats().delta_runs > 0
+}
+
+const AMPLE_MEMORY: usize = 64 << 20;
+
+fn every(step: usize) -> impl Iterator<Item = u64> {
+    (0..KEYS).step_by(step)
+}
+
+#[tokio::test]
+async fn only_many_scattered_small_rows_go_to_a_run() {
+    let has_run = async |keys, bytes| has_run(AMPLE_MEMORY, every(keys), bytes, |_| {}).await;
+    assert!(has_run(10, 256).await);
+    assert!(!has_run(2, 256).await, "dense keys");
+    assert!(!has_run(100, 256).await, "few keys");
+    assert!(!has_run(10, 1500).await, "large values");
+    let appended = self::has_run(AMPLE_MEMORY, KEYS..2 * KEYS, 256, |_| {}).await;
+    assert!(!appended, "appended keys");
+}
+
+#[tokio::test]
+async fn scans_prevent_a_run_only_for_clients_and_while_flushes_keep_up() {
+    let request = ScanRequest::default();
+    let scans = |table: &RangeTable| (0..3).for_each(|_| drop(table.scan(&request).unwrap()));
+    assert!(!has_run(AMPLE_MEMORY, every(10), 256, scans).await);
+    assert!(has_run(64 << 10, every(10), 256, scans).await);
+    let checks = |table: &RangeTable| {
+        (0..3).for_each(|_| drop(table.maintenance_scan(&request).unwrap()));
+    };
+    assert!(has_run(AMPLE_MEMORY, every(10), 256, checks).await);
+}
+
+#[tokio::test]
+async fn several_memtables_in_one_flush_keep_every_version() {
+    let (opened, mut model) = with_runs(&SimDisk::new(), 1).await;
+    let mut rng = SeededRng::new(2);
+    // The memtables share keys, and `assert_matches` reads at a revision within them.
+    for _ in 0..4 {
+        write(&opened.table, &mut model, &mut rng, 200);
+        opened.table.freeze_for_split(vec![]);
+    }
+    opened.table.flush_all(vec![]).await.unwrap();
+    assert_matches(&opened.table, &model);
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_ranges_of_a_file_become_due_together() {
+    let options = EngineOptions {
+        files: 1,
+        ..EngineOptions::default()
+    };
+    let tick = options.flush_interval / 2;
+    let engine = Engine::open(Arc::new(SimDisk::new()), Path::new("/e"), options).unwrap();
+    let mut tables = Vec::new();
+    for (id, start, end) in [(1, "a", "b"), (2, "b", "c")] {
+        let table = engine.open_range(id, (start.into(), end.into())).unwrap();
+        let put = Change::Put {
+            key: start.into(),
+            version: Version {
+                revision: 1,
+                expiry: None,
+                value: vec![7; 600_000].into(),
+                causal: None,
+            },
+            author: Author::NONE,
+        };
+        table.apply(Position { term: 1, index: 1 }, vec![put]);
+        tables.push(table);
+        tokio::time::sleep(tick / 2).await;
+    }
+    tables[0].flush_due().await;
+    assert!(tables[1].wants_flush());
 }

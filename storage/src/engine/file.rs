@@ -7,7 +7,7 @@ use std::mem::ManuallyDrop;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use redb::{Database, ReadableDatabase, ReadableTable, Table, WriteTransaction};
@@ -35,6 +35,8 @@ pub(super) struct EngineFile {
     /// The writer lock, held from the start of a write transaction until its view is installed.
     /// `None` once the file is closed.
     open: DiskMutex<Option<OpenDatabase>>,
+    /// The number of threads that wait for the writer lock.
+    waiting_writers: AtomicUsize,
     open_ranges: Mutex<OpenRanges>,
     /// Ranges with frozen data to flush.
     frozen: Mutex<BTreeSet<u64>>,
@@ -79,6 +81,7 @@ impl EngineFile {
                 database,
                 _dir: dir,
             })),
+            waiting_writers: AtomicUsize::new(0),
             open_ranges: Mutex::new(OpenRanges {
                 view,
                 ranges: BTreeMap::new(),
@@ -106,6 +109,13 @@ impl EngineFile {
     /// Whether a range is open here, and has not been dropped.
     pub(super) fn has_range(&self, range: u64) -> bool {
         self.open_ranges.lock().ranges.contains_key(&range)
+    }
+
+    /// Whether `range` is still the open range with its ID.
+    pub(super) fn is_open(&self, range: &Arc<Range>) -> bool {
+        let open_ranges = self.open_ranges.lock();
+        let open = open_ranges.ranges.get(&range.id);
+        open.is_some_and(|open| Arc::ptr_eq(open, range))
     }
 
     /// Returns the open range `id`. If it is not open, calls `make` with the open ranges and the
@@ -148,9 +158,21 @@ impl EngineFile {
             .collect()
     }
 
+    /// Whether [`EngineFile::take_frozen`] may return a range.
+    pub(super) fn has_frozen(&self) -> bool {
+        !self.frozen.lock().is_empty()
+    }
+
+    /// Whether a thread waits for the writer lock.
+    pub(super) fn has_waiting_writer(&self) -> bool {
+        self.waiting_writers.load(Ordering::Relaxed) > 0
+    }
+
     /// Acquires the writer lock, waiting for other writers.
     pub(super) fn writer(&self) -> Result<Writer<'_>, EngineError> {
+        self.waiting_writers.fetch_add(1, Ordering::Relaxed);
         let open = self.open.lock();
+        self.waiting_writers.fetch_sub(1, Ordering::Relaxed);
         if open.is_none() {
             return Err(EngineError::Closed);
         }

@@ -1,6 +1,6 @@
 //! Flushes frozen memtables to a file.
 //!
-//! Each file has one worker. A round takes all frozen data of the file's ranges and writes it in
+//! Each file has one worker. A round takes frozen data of the file's ranges and writes it in
 //! one transaction, together with the matching positions and metadata. A large flush is split into
 //! steps, none of which is durable without the last. When there is nothing to flush, the worker
 //! garbage-collects in small steps. It also compacts the delta runs that its flushes write.
@@ -11,14 +11,15 @@ use std::sync::Arc;
 use quorate_types::Author;
 use redb::{Table, WriteTransaction};
 
-use super::delta::{self, Compactor, RowTables, RunList};
+use super::delta::{self, Compactor, RowTables, RunList, StoredRecord};
 use super::error::EngineError;
 use super::file::{EngineFile, Writer};
+use super::flush_selection;
 use super::gc::{self, GcProgress};
 use super::history::{HISTORY, HistoryKey, RunWriter};
 use super::index::{self, Entries};
 use super::memtable::{MemTable, Slots};
-use super::range::FlushJob;
+use super::range::{FlushJob, FrozenData};
 use super::record::{self, Ending, Record};
 use super::store::{SharedState, StopMode};
 use super::view::{META, MetaKind, meta_key};
@@ -84,19 +85,20 @@ impl Flusher {
     }
 }
 
-/// Flushes all frozen data of the file's ranges. Returns whether there was any.
+/// Flushes frozen data of the file's ranges. Returns whether there was any.
 fn flush(file: &EngineFile, common: &SharedState) -> Result<bool, EngineError> {
-    let writer = file.writer()?;
-    let frozen = file.take_frozen();
-    let jobs: Vec<_> = frozen
-        .iter()
-        .filter_map(|range| range.flush_job())
-        .collect();
-    if jobs.is_empty() {
+    let frozen = flush_selection::take_and_prefetch(file, common)?;
+    if frozen.is_empty() {
         return Ok(false);
     }
-    let (transaction, flush) = Flush::write(&writer, &jobs, common)?;
-    flush.finish(writer.commit(transaction, &jobs)?);
+    let writer = file.writer()?;
+    // A split, an import or a drop may have held the lock in the meantime.
+    let open = frozen.into_iter().filter(|it| file.is_open(&it.range));
+    let jobs: Vec<_> = open.filter_map(FrozenData::into_job).collect();
+    if !jobs.is_empty() {
+        let (transaction, flush) = Flush::write(&writer, &jobs, common)?;
+        flush.finish(writer.commit(transaction, &jobs)?);
+    }
     Ok(true)
 }
 
@@ -186,7 +188,8 @@ fn flush_table(
         .iter()
         .map(|ancestor| ancestor.last_run + 1);
     let through = ancestors.max().unwrap_or(0).max(table.last_revision());
-    let mut rows = table.iter().peekable();
+    let prefetched = table.stored_records.get().map_or(&[][..], Vec::as_slice);
+    let mut rows = table.iter().enumerate().peekable();
     while rows.peek().is_some() {
         let mut tables = writer.tables(&transaction)?;
         let mut row_writer = RowWriter {
@@ -199,8 +202,9 @@ fn flush_table(
             buffer: Vec::new(),
             appends: Vec::new(),
         };
-        for (key, slots) in rows.by_ref().take(step) {
-            row_writer.flush_key(key, slots)?;
+        for (at, (key, slots)) in rows.by_ref().take(step) {
+            let stored = prefetched.get(at).unwrap_or(&StoredRecord::Unknown);
+            row_writer.flush_key(key, slots, stored)?;
         }
         row_writer.finish()?;
         drop(tables);
@@ -280,14 +284,19 @@ impl<'f> RowWriter<'f, '_> {
 
     /// Stores the newest version as current, and moves older versions to history if they were
     /// superseded above the floor.
-    fn flush_key(&mut self, key: &'f [u8], slots: &Slots) -> Result<(), EngineError> {
+    fn flush_key(
+        &mut self,
+        key: &'f [u8],
+        slots: &Slots,
+        prefetched: &'f StoredRecord,
+    ) -> Result<(), EngineError> {
         let old = match &slots.newest().version() {
             Some(version) => {
                 to_record(version, slots.newest().author).encode(key, &mut self.buffer);
                 let is_small = key.len() + self.buffer.len() <= delta::DELTA_ROW_BYTES_MAX;
                 if self.target == Target::DeltaRun && is_small {
                     self.appends.push((key, self.buffer.clone()));
-                    self.rows.get(key)?.map(delta::ReplacedRecord::Borrowed)
+                    self.rows.get_prefetched(key, prefetched)?
                 } else {
                     self.rows.insert(key, &self.buffer)?
                 }

@@ -13,6 +13,9 @@ use crate::disk::{NextStep, Worker};
 
 /// Data written during one tick is due three ticks later, which is after 1 to 1.5 flush intervals.
 const TICKS_UNTIL_DUE: u64 = 3;
+/// The ranges of a file become due together if they have this much unfrozen data in total. They then
+/// share one delta run, and compaction's cost is per run.
+const JOINT_FLUSH_BYTES_MIN: usize = 1 << 20;
 
 /// Asks ranges to freeze.
 pub(super) struct Ticker {
@@ -31,11 +34,8 @@ impl Worker for Ticker {
         if self.common.has_memory_pressure() {
             flush_largest(&ranges);
         }
-        for range in &ranges {
-            let touched = range.dirty_since_tick.load(Ordering::Relaxed);
-            if touched != 0 && now.saturating_sub(touched) >= TICKS_UNTIL_DUE {
-                range.set_due();
-            }
+        for file in &self.files {
+            flush_old(&file.ranges(), now);
         }
         if has_pending_data(&ranges) {
             return NextStep::WaitTimeout(self.common.options.flush_interval / 2);
@@ -50,12 +50,30 @@ impl Worker for Ticker {
     }
 }
 
+/// Requests a freeze from those ranges of one file whose data is old at tick `now`.
+fn flush_old(ranges: &[Arc<Range>], now: u64) {
+    let is_old = |range: &Arc<Range>| {
+        let touched = range.dirty_since_tick.load(Ordering::Relaxed);
+        touched != 0 && now.saturating_sub(touched) >= TICKS_UNTIL_DUE
+    };
+    let is_joint = ranges.iter().any(is_old)
+        && ranges.iter().map(unfrozen_bytes).sum::<usize>() >= JOINT_FLUSH_BYTES_MIN;
+    for range in ranges {
+        if is_old(range) || is_joint && unfrozen_bytes(range) > 0 {
+            range.set_due();
+        }
+    }
+}
+
+fn unfrozen_bytes(range: &Arc<Range>) -> usize {
+    range.unfrozen_bytes.load(Ordering::Relaxed)
+}
+
 /// Requests a freeze from the ranges with at least the average amount of unfrozen data.
 fn flush_largest(ranges: &[Arc<Range>]) {
-    let bytes = |range: &Arc<Range>| range.unfrozen_bytes.load(Ordering::Relaxed);
-    let mean = ranges.iter().map(bytes).sum::<usize>() / ranges.len().max(1);
+    let mean = ranges.iter().map(unfrozen_bytes).sum::<usize>() / ranges.len().max(1);
     for range in ranges {
-        if bytes(range) > 0 && bytes(range) >= mean {
+        if unfrozen_bytes(range) >= mean.max(1) {
             range.set_due();
         }
     }

@@ -5,11 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use quorate_types::query::{Index, IndexPlace};
 use quorate_types::{Author, KeyInterval};
 
+use super::delta::StoredRecord;
 use super::index::StoredIndex;
 use super::sort_key::SortKey;
 use super::{Change, Version};
@@ -128,6 +130,8 @@ pub(super) struct MemTable {
     indexed: Vec<(Index, BTreeSet<IndexPlace>)>,
     bytes: usize,
     last_revision: u64,
+    /// The previous record of each key, in key order. Set at most once, when the table is immutable.
+    pub(super) stored_records: OnceLock<Vec<StoredRecord>>,
 }
 
 impl MemTable {

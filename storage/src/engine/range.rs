@@ -38,8 +38,10 @@ pub(super) struct Range {
     pub(super) collected: AtomicU64,
     /// Bytes of memory that flushes have freed since the range was opened.
     pub(super) flushed_bytes: AtomicU64,
-    /// Pages that scans have read since the last flush.
+    /// Pages that scans have read since the last flush, excluding maintenance scans.
     pub(super) scans: AtomicUsize,
+    /// The number of flushes that have left out its frozen data.
+    pub(super) postponed: AtomicUsize,
 }
 
 #[derive(Debug)]
@@ -77,6 +79,29 @@ pub(super) struct Freeze {
     pub(super) before: u64,
     pub(super) meta: RangeMeta,
     pub(super) staged: StagedMeta,
+}
+
+/// A range's frozen memtables, and the view of the file below them, as of one instant.
+#[derive(Debug)]
+pub(super) struct FrozenData {
+    pub(super) range: Arc<Range>,
+    /// Oldest first.
+    pub(super) tables: Vec<Arc<MemTable>>,
+    pub(super) view: Arc<FileView>,
+    before: u64,
+}
+
+impl FrozenData {
+    /// The memory that a flush of this data frees, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.tables.iter().map(|table| table.bytes()).sum()
+    }
+
+    /// Returns a job for the part of this data that still awaits a flush, if there is any. Call this
+    /// under the file's writer lock.
+    pub(super) fn into_job(self) -> Option<FlushJob> {
+        self.range.flush_job_before(self.before)
+    }
 }
 
 /// The input to a flush: the frozen layers, and the metadata as of the newest freeze.
@@ -133,6 +158,12 @@ impl State {
             table,
         });
         self.next_layer += 1;
+    }
+
+    /// The layers numbered below `before`, oldest first.
+    fn tables_before(&self, before: u64) -> Vec<Arc<MemTable>> {
+        let layers = self.layers.iter().filter(|layer| layer.number < before);
+        layers.map(|layer| layer.table.clone()).collect()
     }
 
     pub(super) fn tables_newest_first(&self) -> Vec<Arc<MemTable>> {
@@ -225,6 +256,7 @@ impl Range {
             collected: AtomicU64::new(0),
             flushed_bytes: AtomicU64::new(0),
             scans: AtomicUsize::new(0),
+            postponed: AtomicUsize::new(0),
         }
     }
 
@@ -249,25 +281,39 @@ impl Range {
         *self.due.borrow()
     }
 
+    /// Returns all frozen data, or `None` if nothing is frozen.
+    pub(super) fn frozen_data(self: &Arc<Self>) -> Option<FrozenData> {
+        let state = self.state.read();
+        let before = state.freezes.back()?.before;
+        Some(FrozenData {
+            range: self.clone(),
+            tables: state.tables_before(before),
+            view: state.view.clone(),
+            before,
+        })
+    }
+
     /// Returns a job for all frozen data, or `None` if nothing is frozen.
     pub(super) fn flush_job(self: &Arc<Self>) -> Option<FlushJob> {
+        self.flush_job_before(u64::MAX)
+    }
+
+    /// Returns a job for the freezes that cover only layers numbered below `before`.
+    fn flush_job_before(self: &Arc<Self>, before: u64) -> Option<FlushJob> {
         let state = self.state.read();
-        let newest = state.freezes.back()?;
+        let freezes = state.freezes.partition_point(|it| it.before <= before);
+        let newest = state.freezes.range(..freezes).next_back()?;
         let mut staged = StagedMeta::new();
-        for freeze in &state.freezes {
+        for freeze in state.freezes.range(..freezes) {
             staged.extend(freeze.staged.clone());
         }
-        let tables = state
-            .layers
-            .iter()
-            .filter(|layer| layer.number < newest.before);
         Some(FlushJob {
             range: self.clone(),
-            tables: tables.map(|layer| layer.table.clone()).collect(),
+            tables: state.tables_before(newest.before),
             meta: newest.meta.clone(),
             staged,
             before: newest.before,
-            freezes: state.freezes.len(),
+            freezes,
         })
     }
 

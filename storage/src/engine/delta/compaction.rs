@@ -18,6 +18,10 @@ use crate::engine::file::EngineFile;
 /// A step moves this many times the rows of a garbage collection step. Steps are large because
 /// each one rewrites a few pages of every run.
 const STEP_ROWS_FACTOR: usize = 8;
+/// A step that has moved this many keys ends early if more urgent work waits for the file.
+const INTERRUPTED_STEP_KEYS_MIN: usize = 1024;
+/// The number of keys between two checks for such work.
+const INTERRUPTION_CHECK_KEYS: usize = 128;
 /// After this many flush intervals without a new run, all runs are compacted to speed up reads.
 const IDLE_FLUSH_INTERVALS: u32 = 2;
 
@@ -53,9 +57,10 @@ impl Compactor {
     ) -> Result<bool, EngineError> {
         self.schedule(&file.view().rows, options)?;
         let step_rows = options.collect_records_max.max(1) * STEP_ROWS_FACTOR;
-        let keys_max = if self.is_behind() {
+        let is_behind = self.is_behind();
+        let keys_max = if is_behind {
             self.debt_rows.min(step_rows as u64) as usize
-        } else if self.time_until_idle() == Some(Duration::ZERO) {
+        } else if self.time_until_idle() == Some(Duration::ZERO) && !file.has_frozen() {
             step_rows
         } else {
             return Ok(false);
@@ -64,9 +69,16 @@ impl Compactor {
         let transaction = writer.begin()?;
         let mut tables = writer.tables(&transaction)?;
         let rows_before = tables.rows.delta_rows()?;
+        // On a cold page cache, a whole step takes seconds.
+        let is_done = |keys| {
+            keys >= keys_max
+                || keys >= INTERRUPTED_STEP_KEYS_MIN
+                    && keys % INTERRUPTION_CHECK_KEYS == 0
+                    && (file.has_waiting_writer() || !is_behind && file.has_frozen())
+        };
         let next = tables
             .rows
-            .compact(&mut tables.meta, &self.cursor, keys_max)?;
+            .compact(&mut tables.meta, &self.cursor, is_done)?;
         let moved = rows_before - tables.rows.delta_rows()?;
         drop(tables);
         writer.commit(transaction, &[])?;
@@ -82,7 +94,7 @@ impl Compactor {
         } else if rows.runs().created() != self.runs_created {
             self.runs_created = rows.runs().created();
             self.idle_at = Some(Instant::now() + options.flush_interval * IDLE_FLUSH_INTERVALS);
-            self.debt_rows = debt_for_new_run(rows, &options.deltas)?;
+            self.debt_rows = debt_for_new_run(rows, &options.deltas.scaled_to(rows)?)?;
         }
         Ok(())
     }

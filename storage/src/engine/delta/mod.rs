@@ -9,18 +9,21 @@
 //! - `runs` lists a file's runs, and `filter` is the Bloom filter of each.
 //! - `rows` reads and writes the runs and `current` as one table, and `iterator` merges them.
 //! - `policy` decides which memtables go to a run.
+//! - `prefetch` reads the records that a new run supersedes.
 //! - `compaction` moves rows from the runs to `current`.
 
 mod compaction;
 mod filter;
 mod iterator;
 mod policy;
+mod prefetch;
 mod rows;
 mod runs;
 
 pub(super) use compaction::Compactor;
 pub(super) use iterator::{Direction, Rows};
 pub use policy::DeltaOptions;
-pub(super) use policy::select_jobs;
+pub(super) use policy::{select_jobs, should_prefetch};
+pub(super) use prefetch::{StoredRecord, prefetch};
 pub(super) use rows::{DELTA_ROW_BYTES_MAX, ReplacedRecord, RowSnapshot, RowTables};
 pub(super) use runs::RunList;

@@ -1,16 +1,18 @@
 //! Decides which memtables a flush writes to a delta run instead of the `current` table.
 //!
 //! A run makes writes cheaper and scans more expensive. It is used only for many small rows whose
-//! keys are far apart, in ranges that are rarely scanned.
+//! keys are far apart, in ranges that are rarely scanned or whose flushes have fallen behind.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use redb::ReadableTableMetadata;
 
 use super::rows::RowSnapshot;
 use crate::engine::error::EngineError;
+use crate::engine::memtable::MemTable;
 use crate::engine::pages::BLOCK_BYTES;
-use crate::engine::range::FlushJob;
+use crate::engine::range::{FlushJob, FrozenData};
 use crate::engine::store::{Engine, SharedState};
 
 /// Pairs of adjacent keys that are sampled per memtable.
@@ -21,6 +23,12 @@ const SAMPLE_DISTANCE_MIN: usize = 32;
 const ROWS_PER_LEAF: u64 = 16;
 /// Approximate size of a record without its value.
 const RECORD_OVERHEAD_BYTES: usize = 16;
+/// A pass of compaction takes one run for this many compacted rows, so that its cost per put stays constant.
+const ROWS_PER_RUN_OF_PASS: u64 = 1 << 14;
+/// Upper bound on that growth, as a factor. Each run makes reads slower.
+const RUNS_GROWTH_MAX: usize = 3;
+/// Several ranges can share a run, so a range is prefetched if it has this fraction of a run's rows.
+const PREFETCH_ROWS_DIVISOR: usize = 16;
 
 /// When flushes write delta runs, and how fast compaction empties them.
 #[derive(Clone, Copy, Debug)]
@@ -30,8 +38,8 @@ pub struct DeltaOptions {
     /// A memtable goes to a run only if writing it in place would rewrite at least this many times
     /// its own size.
     pub amplification_min: usize,
-    /// Compaction passes over all keys once for this many new runs. A file has at most a quarter
-    /// more runs than this.
+    /// Compaction passes over all keys once for this many new runs, or up to three times as many
+    /// in a file with millions of rows. A file has at most a quarter more runs than that.
     pub runs_per_pass: usize,
     /// Compaction speeds up while the runs have more rows than this percentage of the compacted rows.
     pub rows_percent_max: u64,
@@ -46,7 +54,17 @@ impl DeltaOptions {
         rows_percent_max: 400,
     };
 
-    /// At this number of runs in a file, flushes write in place.
+    /// The options for a file with these rows.
+    pub(super) fn scaled_to(self, rows: &RowSnapshot) -> Result<Self, EngineError> {
+        let runs =
+            usize::try_from(rows.current.len()? / ROWS_PER_RUN_OF_PASS).unwrap_or(usize::MAX);
+        Ok(Self {
+            runs_per_pass: runs.clamp(self.runs_per_pass, self.runs_per_pass * RUNS_GROWTH_MAX),
+            ..self
+        })
+    }
+
+    /// At this number of runs in a small file, flushes write in place.
     pub fn runs_max(&self) -> usize {
         self.runs_per_pass + self.runs_per_pass / 4
     }
@@ -79,14 +97,17 @@ pub(in crate::engine) fn select_jobs<'a>(
     jobs: &'a [FlushJob],
     common: &SharedState,
 ) -> Result<Vec<&'a FlushJob>, EngineError> {
-    let options = &common.options.deltas;
+    let options = common.options.deltas.scaled_to(rows)?;
     let runs_per_pass = options.runs_per_pass.max(1);
-    // A scan seeks in every run, and a seek costs about as much as a run saves for one row.
-    let is_rarely_scanned = |job: &&FlushJob| {
+    // Ignore scans while writers wait for flushes. Writing in place would slow the writers further,
+    // which would make the range look more scan-heavy still.
+    let is_behind = common.has_memory_pressure();
+    let is_candidate = |job: &&FlushJob| {
         let scans = job.range.scans.swap(0, Ordering::Relaxed);
-        scans.saturating_mul(runs_per_pass) < job.rows()
+        // A scan seeks in every run, and a seek costs about as much as a run saves for one row.
+        is_behind || scans.saturating_mul(runs_per_pass) < job.rows()
     };
-    let candidates: Vec<_> = jobs.iter().filter(is_rarely_scanned).collect();
+    let candidates: Vec<_> = jobs.iter().filter(is_candidate).collect();
     // Each run makes compaction rewrite a share of all leaves. It must save at least that many.
     let leaves_per_run = rows.current.len()? / ROWS_PER_LEAF / runs_per_pass as u64;
     let fills_run = |jobs: &[&FlushJob]| {
@@ -99,7 +120,7 @@ pub(in crate::engine) fn select_jobs<'a>(
     }
     let mut selected = Vec::new();
     for job in candidates {
-        if estimate_amplification(rows, job)? >= options.amplification_min {
+        if estimate_amplification(rows, &job.tables)? >= options.amplification_min {
             selected.push(job);
         }
     }
@@ -110,11 +131,26 @@ pub(in crate::engine) fn select_jobs<'a>(
     Ok(selected)
 }
 
-/// Estimates the stored bytes that writing a job's puts in place would rewrite, as a multiple of
+/// Whether the data is likely to go to a run, so that its keys' previous records are worth prefetching.
+pub(in crate::engine) fn should_prefetch(
+    frozen: &FrozenData,
+    common: &SharedState,
+) -> Result<bool, EngineError> {
+    let options = &common.options.deltas;
+    let rows: usize = frozen.tables.iter().map(|table| table.len()).sum();
+    Ok(common.delta_runs_enabled.load(Ordering::Relaxed)
+        && rows > options.run_rows_min / PREFETCH_ROWS_DIVISOR
+        && estimate_amplification(&frozen.view.rows, &frozen.tables)? >= options.amplification_min)
+}
+
+/// Estimates the stored bytes that writing the tables' puts in place would rewrite, as a multiple of
 /// their size. Each put rewrites the rows up to the memtable's next key, but at most one leaf.
-fn estimate_amplification(rows: &RowSnapshot, job: &FlushJob) -> Result<usize, EngineError> {
+fn estimate_amplification(
+    rows: &RowSnapshot,
+    tables: &[Arc<MemTable>],
+) -> Result<usize, EngineError> {
     let (mut put_bytes, mut rewritten_bytes) = (0, 0);
-    for table in &job.tables {
+    for table in tables {
         let distance = (table.len() / SAMPLES).max(SAMPLE_DISTANCE_MIN);
         let pairs = table.iter().zip(table.iter().skip(1));
         for ((key, slots), (next_key, _)) in pairs.step_by(distance) {

@@ -11,6 +11,7 @@ use redb::{
 
 use super::filter::KeyHash;
 use super::iterator::{Direction, Rows, TableRange};
+use super::prefetch::StoredRecord;
 use super::runs::{BytesTable, RunList};
 use crate::engine::error::EngineError;
 use crate::engine::pages::BLOCK_BYTES;
@@ -39,6 +40,7 @@ pub(in crate::engine) type RowTables<'a> = LiveRows<BytesTable<'a>>;
 pub(in crate::engine) enum ReplacedRecord<'a> {
     Borrowed(AccessGuard<'a, &'static [u8]>),
     Copied(Vec<u8>),
+    Prefetched(&'a [u8]),
 }
 
 impl ReplacedRecord<'_> {
@@ -46,6 +48,7 @@ impl ReplacedRecord<'_> {
         match self {
             Self::Borrowed(record) => record.value(),
             Self::Copied(record) => record,
+            Self::Prefetched(record) => record,
         }
     }
 }
@@ -138,6 +141,21 @@ impl<'a> RowTables<'a> {
         Ok(Rows::new(runs, Some(current), Direction::Ascending))
     }
 
+    /// The record of `key`, which is read only if `prefetched` does not have it.
+    pub(in crate::engine) fn get_prefetched<'r>(
+        &'r self,
+        key: &[u8],
+        prefetched: &'r StoredRecord,
+    ) -> Result<Option<ReplacedRecord<'r>>, EngineError> {
+        let record = match prefetched {
+            StoredRecord::Absent => None,
+            StoredRecord::Present(record) => Some(&record[..]),
+            StoredRecord::Unknown => return Ok(self.get(key)?.map(ReplacedRecord::Borrowed)),
+        };
+        debug_assert_eq!(record, self.get(key)?.as_ref().map(AccessGuard::value));
+        Ok(record.map(ReplacedRecord::Prefetched))
+    }
+
     /// Writes a row to `current`.
     pub(in crate::engine) fn insert(
         &mut self,
@@ -195,22 +213,25 @@ impl<'a> RowTables<'a> {
         Ok(())
     }
 
-    /// Moves the rows of up to `keys_max` keys, from `start` on, out of all runs and into
-    /// `current`. Returns the next key that is in a run, if there is one.
+    /// Moves rows, from `start` on, out of all runs and into `current`, until `is_done` accepts the
+    /// number of keys moved. Returns the next key that is in a run, if there is one.
     pub(super) fn compact(
         &mut self,
         meta: &mut BytesTable<'_>,
         start: &[u8],
-        keys_max: usize,
+        is_done: impl Fn(usize) -> bool,
     ) -> Result<Option<Vec<u8>>, EngineError> {
         let Some(deltas) = &mut self.deltas else {
             return Ok(None);
         };
         let runs = open_runs(&self.runs, start, None, |keys| deltas.range(keys))?;
         let mut rows = Rows::new(runs, None, Direction::Ascending);
-        for row in rows.by_ref().take(keys_max) {
-            let row = row?;
+        let mut keys = 0;
+        while !is_done(keys)
+            && let Some(row) = rows.next().transpose()?
+        {
             self.current.insert(row.key(), row.record())?;
+            keys += 1;
         }
         let end = rows.next().transpose()?.map(|row| row.key().to_vec());
         drop(rows);

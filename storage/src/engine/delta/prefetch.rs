@@ -1,0 +1,57 @@
+//! Reads the records that a flush will replace, before the flush takes the file's writer lock.
+//!
+//! A flush needs each key's previous record for the history and the indexes. For scattered keys these
+//! are random reads, which take most of the flush's time. A split needs the same lock while its keys
+//! are unavailable, so it must not wait for them.
+//!
+//! The result stays valid while the memtable exists. Only a flush of an older memtable can change its
+//! keys in the file, and those keys are not prefetched. An import discards the memtable.
+
+use std::collections::HashSet;
+
+use crate::engine::error::EngineError;
+use crate::engine::range::FrozenData;
+
+/// The prefetched records of a memtable take at most its own size divided by this.
+const MEMORY_DIVISOR: usize = 2;
+
+/// What the file holds for a key immediately before its memtable is flushed.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::engine) enum StoredRecord {
+    Absent,
+    /// The encoded record.
+    Present(Box<[u8]>),
+    /// The flush must read it.
+    Unknown,
+}
+
+/// Stores the previous records in each memtable that does not have them yet.
+pub(in crate::engine) fn prefetch(frozen: &FrozenData) -> Result<(), EngineError> {
+    let mut older_keys: HashSet<&[u8]> = HashSet::new();
+    for (at, table) in frozen.tables.iter().enumerate() {
+        if table.stored_records.get().is_none() {
+            let mut bytes_left = table.bytes() / MEMORY_DIVISOR;
+            let mut records = Vec::with_capacity(table.len());
+            for (key, _) in table.iter() {
+                if older_keys.contains(&key[..]) {
+                    records.push(StoredRecord::Unknown);
+                    continue;
+                }
+                records.push(match frozen.view.rows.get(key)? {
+                    None => StoredRecord::Absent,
+                    Some(record) if record.value().len() <= bytes_left => {
+                        bytes_left -= record.value().len();
+                        StoredRecord::Present(record.value().into())
+                    }
+                    // The read has at least brought it into the page cache.
+                    Some(_) => StoredRecord::Unknown,
+                });
+            }
+            table.stored_records.get_or_init(|| records);
+        }
+        if at + 1 < frozen.tables.len() {
+            older_keys.extend(table.iter().map(|(key, _)| &key[..]));
+        }
+    }
+    Ok(())
+}
