@@ -26,7 +26,6 @@ use crate::consensus::types::{
     Consensus, LogId, Membership, Reply, SnapshotMeta, StoredMembership, log_id, log_id_term,
     membership_from_wire, membership_to_wire,
 };
-use crate::group::backpressure::FOLLOWER_MEMORY_PERCENT_MAX;
 use crate::machine::CorruptMeta;
 use crate::machine::leases::Lease;
 use crate::machine::{Machine, Results, successor_meta};
@@ -36,6 +35,10 @@ const APPLY_BATCH_ENTRIES_MAX: usize = 512;
 /// A batch also ends once it has read and written this many bytes, so that results and changes leave memory
 /// before more are produced.
 const APPLY_BATCH_BYTES_MAX: usize = 32 << 20;
+/// At this memory usage, a node stops applying entries that no client waits for. The rest is reserved for the
+/// ranges that it leads, whose writes would otherwise be rejected while other leaders fill its memory. Leaders
+/// that need such a follower admit about a quarter of the flush rate.
+pub(crate) const FOLLOWER_MEMORY_PERCENT_MAX: usize = 88;
 /// Number of entries that [`Bug::ApplyTwice`] applies twice after a restart.
 const FAULTY_ENTRIES: usize = 30;
 /// How far [`Bug::ClosedTooFar`] advances the closed timestamp beyond its true value.

@@ -13,6 +13,8 @@ use quorate_proto::internal::command::Operation;
 use quorate_storage::engine::Engine;
 use tokio::time::Instant;
 
+use crate::consensus::state_machine::FOLLOWER_MEMORY_PERCENT_MAX;
+
 /// The memory for unflushed writes is full. The write had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryFull {
@@ -32,10 +34,6 @@ const DELAY_PERMITTED: Duration = Duration::from_millis(500);
 const DELAY_MAX: Duration = Duration::from_secs(2);
 /// The allowed rate at [`THROTTLE_THRESHOLD`], as a multiple of the flush rate.
 const INITIAL_RATE_FACTOR: f64 = 3.0;
-/// At this memory usage, a node stops applying entries that no client waits for. The rest is reserved for the
-/// ranges that it leads, whose writes would otherwise be rejected while other leaders fill its memory. Leaders
-/// that need such a follower admit about a quarter of the flush rate.
-pub(crate) const FOLLOWER_MEMORY_PERCENT_MAX: usize = 88;
 /// The memory usage that is assumed for a draining range. It allows about a fifteenth of the flush rate.
 const DRAINING_USAGE: f64 = 0.94;
 /// The retry delay when memory is full.
