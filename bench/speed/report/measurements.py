@@ -138,7 +138,12 @@ def idle_memory(server: str, settings: Settings) -> Figures:
 def etcd_api(server: str, settings: Settings) -> Figures:
     """Runs etcd's benchmark against Quorate."""
     with settings.cluster(server) as cluster:
-        return _etcd_benchmark(cluster.etcd_endpoints, settings)
+        figures = _etcd_benchmark(cluster.etcd_endpoints, settings)
+    # An upper bound: with replication, the same cores must do this work and more.
+    with local_cluster(server, ["--nodes", "1"]) as cluster:
+        etcd.prepare(cluster.etcd_endpoints)
+        figures["unreplicated puts"] = _etcd_rate(cluster.etcd_endpoints, etcd.PUTS, settings)
+    return figures
 
 
 def etcd_itself(server: str, settings: Settings) -> Figures:
@@ -149,12 +154,13 @@ def etcd_itself(server: str, settings: Settings) -> Figures:
 
 def _etcd_benchmark(endpoints: Sequence[str], settings: Settings) -> Figures:
     etcd.prepare(endpoints)
+    workloads = {"empty": etcd.EMPTY_READS, "puts": etcd.PUTS, "reads": etcd.READS}
+    return {name: _etcd_rate(endpoints, workload, settings) for name, workload in workloads.items()}
+
+
+def _etcd_rate(endpoints: Sequence[str], workload: Sequence[str], settings: Settings) -> float:
     requests = round(settings.seconds * ETCD_REQUESTS_PER_SECOND)
-    return {
-        "empty": etcd.benchmark(settings.etcd_benchmark, endpoints, etcd.EMPTY_READS, requests),
-        "puts": etcd.benchmark(settings.etcd_benchmark, endpoints, etcd.PUTS, requests),
-        "reads": etcd.benchmark(settings.etcd_benchmark, endpoints, etcd.READS, requests),
-    }
+    return etcd.benchmark(settings.etcd_benchmark, endpoints, workload, requests)
 
 
 def joining_node(server: str, settings: Settings) -> Figures:

@@ -35,7 +35,7 @@ class Row:
         return [
             one[store][self.figure] / (one[divisor][self.per or self.figure] if self.unit else 1)
             for one in rounds
-            if store in one and divisor in one
+            if self.figure in one.get(store, {}) and divisor in one
         ]
 
     def cell(self, rounds: Sequence[Round], store: str) -> str:
