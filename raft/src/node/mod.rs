@@ -86,7 +86,7 @@ use crate::node::status::{DiskSpace, DiskSpaceProbe, NodeLoad, NodeLoadProbe};
 /// Maximum entries per AppendEntries request.
 const APPEND_ENTRIES_MAX: u64 = 4096;
 /// Commits that may await apply before a replica stops responding to its leader. Apply can wait for a flush
-/// for a minute. A queued commit takes about 200 bytes.
+/// for a minute. A queued commit refers to its entries in the log, and does not hold their data.
 const UNAPPLIED_COMMITS_MAX: u64 = 1 << 16;
 /// A follower that lags by more entries than this gets a snapshot.
 const LAG_ENTRIES_MAX: u64 = 20_000;
