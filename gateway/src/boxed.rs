@@ -39,6 +39,41 @@ impl Gateway {
     }
 }
 
+impl<'a> Boxed<'a> {
+    /// Authorizes a client's request and serves it.
+    pub fn authorize_and_serve(
+        self,
+        principal: &'a Principal,
+        mut request: Request,
+        context: Context,
+    ) -> BoxFuture<'a, Result<Response, GatewayError>> {
+        Box::pin(async move {
+            Ok(*self
+                .0
+                .authorize_and_serve(principal, &mut request, context)
+                .await?)
+        })
+    }
+
+    /// Executes a request without admission control, and retries it if its range is split or merged.
+    pub fn execute_through_splits(
+        self,
+        mut request: Request,
+        context: Context,
+    ) -> BoxFuture<'a, Result<Response, GatewayError>> {
+        Box::pin(async move { Ok(*self.0.execute_through_splits(&mut request, context).await?) })
+    }
+
+    /// Writes to the eventual store, and retries if the range is split or merged.
+    pub fn write_through_splits(
+        self,
+        mut request: WriteRequest,
+        context: &'a Context,
+    ) -> BoxFuture<'a, Result<WriteResult, EventualError>> {
+        Box::pin(async move { self.0.write_through_splits(&mut request, context).await })
+    }
+}
+
 /// Defines methods of [`Boxed`] that box the future of the `Gateway` method with the same name.
 macro_rules! boxed {
     ($(fn $name:ident($($argument:ident: $kind:ty),* $(,)?) -> $output:ty;)*) => {
@@ -54,16 +89,6 @@ macro_rules! boxed {
 boxed! {
     fn enforce_unique_indexes(keyspace: &'a KeyspaceView, deadline: Instant) -> Result<(), GatewayError>;
     fn serve(request: Request, context: Context) -> Result<Response, GatewayError>;
-    fn authorize_and_serve(
-        principal: &'a Principal,
-        request: Request,
-        context: Context,
-    ) -> Result<Response, GatewayError>;
-    fn execute_through_splits(request: Request, context: Context) -> Result<Response, GatewayError>;
-    fn write_through_splits(
-        request: WriteRequest,
-        context: &'a Context,
-    ) -> Result<WriteResult, EventualError>;
     fn next_page(
         watched: &'a WatchSpec,
         range: RangeId,

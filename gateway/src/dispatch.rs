@@ -4,8 +4,9 @@ use prost::Message;
 use quorate_cluster::transport::ENVELOPE_MAX_BYTES;
 use quorate_cluster::version::REQUEST_DIGESTS_VERSION;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_types::NodeId;
 use quorate_types::limits::RESPONSE_MAX_BYTES;
+use quorate_types::{NodeId, boxed_future};
+use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::metrics::OperationLabel;
@@ -24,6 +25,10 @@ use crate::request::validate;
 /// Smaller ones are bounded by the number of requests in flight.
 pub const LARGE_RESPONSE_BYTES: usize = 16 << 10;
 
+/// The result of a request inside the gateway. A response has over 500 bytes and a request almost 300, and every
+/// `async fn` that takes or returns one by value copies it. Requests are therefore borrowed, and responses boxed.
+pub(crate) type BoxedResult = Result<Box<Response>, GatewayError>;
+
 impl Gateway {
     /// Admits and executes a request of any kind, and records its metrics.
     ///
@@ -35,30 +40,23 @@ impl Gateway {
         mut request: Request,
         context: Context,
     ) -> Result<Response, GatewayError> {
-        let operation = OperationLabel::for_request(&request);
-        let is_read_only_batch = is_read_only_batch(&request);
-        let result = match self.admit(&request, &context) {
-            Ok(_admitted) => {
-                if let Some(name) = keyspace_of(&request)
-                    && self.node().catalog().keyspace(name).is_none()
-                {
-                    let learned = self.learn_keyspace(name);
-                    // On timeout, the request is refused based on the local catalog.
-                    let _ = tokio::time::timeout_at(context.deadline, learned).await;
+        Ok(*self.dispatch(&mut request, context).await?)
+    }
+
+    /// Like [`Gateway::serve`]. Encrypts the request's secrets in place, and may assign it a request ID.
+    pub(crate) async fn dispatch(&self, request: &mut Request, context: Context) -> BoxedResult {
+        let operation = OperationLabel::for_request(request);
+        let is_read_only_batch = is_read_only_batch(request);
+        let mut result = self
+            .admit_and_execute(request, context)
+            .await
+            .and_then(|mut response| {
+                if context.forwarded.is_none() {
+                    self.open_response(&mut response)?;
                 }
-                match self.prepare_request(&mut request, context).await {
-                    Ok(context) => self.execute_with_known_ranges(request, context).await,
-                    Err(refused) => Err(refused),
-                }
-            }
-            Err(error) => Err(error),
-        };
-        let mut result = result.and_then(|mut response| {
-            if context.forwarded.is_none() {
-                self.open_response(&mut response)?;
-            }
-            self.reserve_response_memory(response, is_read_only_batch)
-        });
+                self.reserve_response_memory(&mut response, is_read_only_batch)?;
+                Ok(response)
+            });
         if context.forwarded.is_some() {
             // The node that the client is connected to counts it as a request.
             self.meters().forwarded();
@@ -76,17 +74,28 @@ impl Gateway {
         result
     }
 
-    /// Checks that a request may write, encrypts its secrets, and returns its context with its digest.
-    async fn prepare_request(
-        &self,
-        request: &mut Request,
-        context: Context,
-    ) -> Result<Context, GatewayError> {
+    async fn admit_and_execute(&self, request: &mut Request, context: Context) -> BoxedResult {
+        let _admitted = self.admit(request, &context)?;
+        if let Some(name) = self.unknown_keyspace(request) {
+            self.learn_keyspace_until(name, context.deadline).await;
+        }
         self.check_writable(request, &context)?;
         if context.forwarded.is_none() && self.needs_sealing(request)? {
             self.seal_request(request, context).await?;
         }
-        Ok(self.with_digest(request, context))
+        let context = self.with_digest(request, context);
+        self.execute_with_known_ranges(request, context).await
+    }
+
+    /// The request's keyspace, if the local catalog lacks it.
+    pub(crate) fn unknown_keyspace<'a>(&self, request: &'a Request) -> Option<&'a str> {
+        keyspace_of(request).filter(|name| self.node().catalog().keyspace(name).is_none())
+    }
+
+    /// Like `learn_keyspace`. After a timeout, the caller refuses its request based on the local catalog.
+    #[boxed_future]
+    pub(crate) async fn learn_keyspace_until(&self, name: &str, deadline: Instant) {
+        let _ = tokio::time::timeout_at(deadline, self.learn_keyspace(name)).await;
     }
 
     /// Adds the digest of a client's request to its context. A forwarded request brings its own.
@@ -156,12 +165,12 @@ impl Gateway {
     /// Reserves memory for a large response until the client has received it.
     fn reserve_response_memory(
         &self,
-        mut response: Response,
+        response: &mut Response,
         is_read_only_batch: bool,
-    ) -> Result<Response, GatewayError> {
-        let bytes = payload_bytes(&response);
+    ) -> Result<(), GatewayError> {
+        let bytes = payload_bytes(response);
         if bytes >= LARGE_RESPONSE_BYTES {
-            let effect = effect_of(&response, is_read_only_batch);
+            let effect = effect_of(response, is_read_only_batch);
             // The codec would reject it without reporting its effect, and would close its pipeline.
             if bytes > RESPONSE_MAX_BYTES && response.encoded_len() > ENVELOPE_MAX_BYTES {
                 return Err(GatewayError::ResponseTooLarge {
@@ -171,79 +180,44 @@ impl Gateway {
                 });
             }
             let reservation = self.admission().reserve_response(bytes, effect)?;
-            attach_guard(&mut response, reservation);
+            attach_guard(response, reservation);
         }
-        Ok(response)
+        Ok(())
     }
 
     /// Executes a request of any kind, without admission control.
-    pub(crate) async fn execute(
-        &self,
-        request: Request,
-        context: Context,
-    ) -> Result<Response, GatewayError> {
+    pub(crate) async fn execute(&self, request: &Request, context: Context) -> BoxedResult {
         // Each operation returns a boxed future. Otherwise every request's future would be as large as that
         // of the largest operation, which wastes memory in callers that hold many.
-        reject_unsupported_fence(&request)?;
+        reject_unsupported_fence(request)?;
         match request {
-            Request::Get(get) => self.get(get, context).await.map(OperationResponse::pack),
-            Request::Put(put) => self.put(put, context).await.map(OperationResponse::pack),
-            Request::Delete(delete) => self
-                .delete(delete, context)
-                .await
-                .map(OperationResponse::pack),
-            Request::Scan(scan) => self.scan(scan, context).await.map(OperationResponse::pack),
-            Request::Query(query) => self
-                .query(query, context)
-                .await
-                .map(OperationResponse::pack),
-            Request::Aggregate(aggregate) => self
-                .aggregate(aggregate, context)
-                .await
-                .map(OperationResponse::pack),
-            Request::Batch(batch) => self
-                .batch(batch, context)
-                .await
-                .map(OperationResponse::pack),
-            Request::CompareAndSet(cas) => self
-                .compare_and_set(cas, context)
-                .await
-                .map(OperationResponse::pack),
-            Request::Txn(txn) => self.txn(txn, context).await.map(OperationResponse::pack),
-            Request::History(history) => self
-                .history(history, context)
-                .await
-                .map(OperationResponse::pack),
-            Request::Outcome(outcome) => self
-                .outcome(outcome, context)
-                .await
-                .map(OperationResponse::pack),
-            Request::Update(update) => self
-                .update(update, context)
-                .await
-                .map(OperationResponse::pack),
-            Request::AwaitConverged(converge) => self
-                .await_converged(converge, context)
-                .await
-                .map(OperationResponse::pack),
-            Request::LeaseGrant(grant) => self
-                .lease_grant(grant, context)
-                .await
-                .map(OperationResponse::pack),
-            Request::LeaseKeepAlive(kept) => self
-                .lease_keep_alive(kept, context)
-                .await
-                .map(OperationResponse::pack),
-            Request::LeaseRevoke(revoke) => self
-                .lease_revoke(revoke, context)
-                .await
-                .map(OperationResponse::pack),
-            Request::LeaseShow(show) => self
-                .lease_show(show, context)
-                .await
-                .map(OperationResponse::pack),
+            Request::Get(body) => pack(self.get(body, context).await),
+            Request::Put(body) => pack(self.put(body, context).await),
+            Request::Delete(body) => pack(self.delete(body.clone(), context).await),
+            Request::Scan(body) => pack(self.scan(body.clone(), context).await),
+            Request::Query(body) => pack(self.query(body.clone(), context).await),
+            Request::Aggregate(body) => pack(self.aggregate(body.clone(), context).await),
+            Request::Batch(body) => pack(self.batch(body.clone(), context).await),
+            Request::CompareAndSet(body) => pack(self.compare_and_set(body.clone(), context).await),
+            Request::Txn(body) => pack(self.txn(body.clone(), context).await),
+            Request::History(body) => pack(self.history(body.clone(), context).await),
+            Request::Outcome(body) => pack(self.outcome(body.clone(), context).await),
+            Request::Update(body) => pack(self.update(body.clone(), context).await),
+            Request::AwaitConverged(body) => {
+                pack(self.await_converged(body.clone(), context).await)
+            }
+            Request::LeaseGrant(body) => pack(self.lease_grant(body.clone(), context).await),
+            Request::LeaseKeepAlive(body) => {
+                pack(self.lease_keep_alive(body.clone(), context).await)
+            }
+            Request::LeaseRevoke(body) => pack(self.lease_revoke(body.clone(), context).await),
+            Request::LeaseShow(body) => pack(self.lease_show(body.clone(), context).await),
         }
     }
+}
+
+fn pack(result: Result<impl OperationResponse, GatewayError>) -> BoxedResult {
+    result.map(|response| Box::new(response.pack()))
 }
 
 /// Bytes of keys and values that a request carries.

@@ -19,7 +19,7 @@ use quorate_types::{Author, LeaseId, Reason, RequestHandle, boxed_future};
 
 use super::Principal;
 use super::audit::code_of;
-use crate::dispatch::request_bytes;
+use crate::dispatch::{BoxedResult, request_bytes};
 use crate::gateway::Gateway;
 use crate::metrics::OperationLabel;
 use crate::request::context::Context;
@@ -52,11 +52,11 @@ impl Gateway {
     pub(crate) async fn authorize_and_serve(
         &self,
         principal: &Principal,
-        request: Request,
+        request: &mut Request,
         context: Context,
-    ) -> Result<Response, GatewayError> {
-        let call = OperationLabel::for_request(&request).name();
-        let audit = self.audit_request(principal, call, &request);
+    ) -> BoxedResult {
+        let call = OperationLabel::for_request(request).name();
+        let audit = self.audit_request(principal, call, request);
         let result = self.serve_with_limits(principal, request, context).await;
         audit.finish(code_of(&result));
         result
@@ -65,12 +65,12 @@ impl Gateway {
     async fn serve_with_limits(
         &self,
         principal: &Principal,
-        request: Request,
+        request: &mut Request,
         context: Context,
-    ) -> Result<Response, GatewayError> {
-        self.authorize(principal, &request)?;
+    ) -> BoxedResult {
+        self.authorize(principal, request)?;
         let admit = |user: &User| {
-            let in_flight = match operation_count(&request) {
+            let in_flight = match operation_count(request) {
                 Some(operations) => self.accounts().admit(user, operations)?,
                 None => None,
             };
@@ -81,43 +81,41 @@ impl Gateway {
             .transpose()?
             .unwrap_or_default();
         if let Some(in_flight) = &mut in_flight {
-            in_flight.add_request_bytes(request_bytes(&request));
+            in_flight.add_request_bytes(request_bytes(request));
         }
-        if let Some(name) = keyspace_of(&request)
-            && self.node().catalog().keyspace(name).is_none()
-        {
-            let learned = self.learn_keyspace(name);
-            // On timeout, the request is refused based on this node's catalog.
-            let _ = tokio::time::timeout_at(context.deadline, learned).await;
+        if let Some(name) = self.unknown_keyspace(request) {
+            self.learn_keyspace_until(name, context.deadline).await;
             // Check again, against the catalog that will serve the request.
-            self.authorize(principal, &request)?;
+            self.authorize(principal, request)?;
         }
-        match &request {
+        match request {
             Request::LeaseRevoke(revoke) => {
                 let authorization =
                     self.authorize_lease_revoke(principal, &revoke.keyspace, revoke.id, context);
-                Box::pin(authorization).await?;
+                authorization.await?;
             }
             Request::Outcome(outcome) => self.authorize_outcome(principal, &outcome.handle)?,
             _ => {}
         }
-        let leased = leased_keys(&request);
+        let leased = leased_keys(request);
         if !leased.is_empty()
-            && let Some(keyspace) = keyspace_of(&request)
+            && let Some(keyspace) = keyspace_of(request)
             && !self.may_use_any_lease(principal, keyspace)
         {
             self.authorize_leased_keys(principal, keyspace, leased, context)
                 .await?;
         }
-        let keyspace = match &request {
+        let keyspace = match request {
             Request::LeaseShow(show) => Some(show.keyspace.clone()),
             _ => None,
         };
-        let response = self.serve(request, Context { author, ..context }).await?;
+        let response = self
+            .dispatch(request, Context { author, ..context })
+            .await?;
         if let Some(in_flight) = in_flight {
             in_flight.meter.charge(payload_bytes(&response));
         }
-        if let (Some(keyspace), Response::LeaseShow(lease)) = (keyspace, &response) {
+        if let (Some(keyspace), Response::LeaseShow(lease)) = (keyspace, &*response) {
             self.authorize_attached_keys(principal, &keyspace, lease.id, &lease.keys, Read)?;
         }
         Ok(response)

@@ -3,6 +3,8 @@
 //!
 //! `read` and `eventual` choose the replicas, and `quorate_types::causal` evaluates values.
 
+use std::cell::LazyCell;
+
 use bytes::Bytes;
 use prost::Message;
 use quorate_cluster::catalog::KeyspaceView;
@@ -148,7 +150,7 @@ impl Gateway {
             return Err(GatewayError::field("consistency.fence", problem));
         }
         let (range, key) = range_of(keyspace, user_key, context)?;
-        let fenced = self.eventual().fence(range.id, &key, context.deadline);
+        let fenced = Box::pin(self.eventual().fence(range.id, &key, context.deadline));
         match fenced.await {
             Ok(_) => Ok(()),
             // Even if the fence was committed, the request itself has not started.
@@ -230,8 +232,8 @@ impl Gateway {
         range: RangeId,
         mut live: impl Iterator<Item = &'a (Dot, Value)>,
     ) -> ContextSource {
-        let now = self.node().now();
-        let visible = live.find(|(_, value)| value.is_visible(now));
+        let now = LazyCell::new(|| self.node().now());
+        let visible = live.find(|(_, value)| value.expiry.is_none() || value.is_visible(*now));
         ContextSource {
             range,
             shown: visible.map(|(dot, _)| *dot),

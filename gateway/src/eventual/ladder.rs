@@ -77,7 +77,7 @@ impl Gateway {
             }),
             at_revision: 0,
         };
-        let committed = self.get(get, Context::new(now, read_deadline));
+        let committed = self.get(&get, Context::new(now, read_deadline));
         let view_read = self.eventual().read(ReadRequest {
             range: key_ref.range.id,
             key: key_ref.key.clone(),

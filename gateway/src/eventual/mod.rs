@@ -65,9 +65,6 @@ pub(crate) struct EventualWrite<'a> {
     pub(crate) is_at_most_once: bool,
 }
 
-/// A request and its consistency field, kept for forwarding to another coordinator.
-type WithConsistency<R> = (Option<v1::Consistency>, R);
-
 /// The result of an eventual write.
 pub(crate) struct EventualWriteResult {
     pub(crate) dot: String,
@@ -177,13 +174,13 @@ impl Gateway {
     /// Writes one key in the eventual store.
     pub(crate) async fn eventual_write<T: OperationResponse>(
         &self,
-        write: EventualWrite<'_>,
+        write: &EventualWrite<'_>,
         context: &Context,
         request: impl Fn() -> Request,
         respond: impl FnOnce(EventualWriteResult) -> Result<T, GatewayError>,
     ) -> Result<T, GatewayError> {
         let lost = AtomicBool::new(false);
-        let written = self.attempt_write(&write, &lost, context, request, respond);
+        let written = self.attempt_write(write, &lost, context, request, respond);
         adjust_for_lost_attempt(written.await, &lost)
     }
 
@@ -236,7 +233,7 @@ impl Gateway {
             ack: rung.ack,
             deadline: until(rung.budget),
         });
-        let request = WriteRequest {
+        let mut request = WriteRequest {
             range: key_ref.range.id,
             key: key_ref.key.clone(),
             update: write.update.clone(),
@@ -255,7 +252,7 @@ impl Gateway {
             rungs: rungs.collect(),
         };
         self.throttle_eventual_write(&request, context).await?;
-        let done = self.write_through_splits(request, context).await?;
+        let done = self.write_through_splits(&mut request, context).await?;
         respond(self.write_result(write, done, shown, context)?)
     }
 
@@ -360,12 +357,12 @@ impl Gateway {
         keyspace: &KeyspaceView,
         plan: &EventualPlan,
         ttl: u64,
-        (consistency, request): WithConsistency<v1::PutRequest>,
+        request: &v1::PutRequest,
         context: Context,
     ) -> Result<v1::PutResponse, GatewayError> {
         let write = EventualWrite {
             key_ref: Self::eventual_key_ref(keyspace, &request.key, &context)?,
-            session: self.session(keyspace, consistency.as_ref())?,
+            session: self.session(keyspace, request.consistency.as_ref())?,
             plan,
             update: Update::Put(request.value.clone()),
             context: request.context.as_ref(),
@@ -376,7 +373,6 @@ impl Gateway {
         let request_id = request_id_to_wire(&write.request_id);
         let resend = || {
             Request::Put(v1::PutRequest {
-                consistency: consistency.clone(),
                 request_id,
                 ..request.clone()
             })
@@ -388,7 +384,7 @@ impl Gateway {
                 dot: written.dot,
             })
         };
-        self.eventual_write(write, &context, resend, respond).await
+        self.eventual_write(&write, &context, resend, respond).await
     }
 
     /// Deletes a key in the eventual store.
@@ -396,12 +392,12 @@ impl Gateway {
         &self,
         keyspace: &KeyspaceView,
         plan: &EventualPlan,
-        (consistency, request): WithConsistency<v1::DeleteRequest>,
+        request: &v1::DeleteRequest,
         context: Context,
     ) -> Result<v1::DeleteResponse, GatewayError> {
         let write = EventualWrite {
             key_ref: Self::eventual_key_ref(keyspace, &request.key, &context)?,
-            session: self.session(keyspace, consistency.as_ref())?,
+            session: self.session(keyspace, request.consistency.as_ref())?,
             plan,
             update: Update::Delete,
             context: request.context.as_ref(),
@@ -412,7 +408,6 @@ impl Gateway {
         let request_id = request_id_to_wire(&write.request_id);
         let resend = || {
             Request::Delete(v1::DeleteRequest {
-                consistency: consistency.clone(),
                 request_id,
                 ..request.clone()
             })
@@ -426,7 +421,7 @@ impl Gateway {
                 ..v1::DeleteResponse::default()
             })
         };
-        self.eventual_write(write, &context, resend, respond).await
+        self.eventual_write(&write, &context, resend, respond).await
     }
 
     /// Changes a counter, set or map.
@@ -437,17 +432,16 @@ impl Gateway {
     #[boxed_future]
     pub(crate) async fn update(
         &self,
-        mut request: v1::UpdateRequest,
+        request: v1::UpdateRequest,
         context: Context,
     ) -> Result<v1::UpdateResponse, GatewayError> {
         let catalog = self.node().catalog();
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;
         let update = changes::from_wire(request.change.as_ref())?;
-        let consistency = request.consistency.take();
+        let consistency = request.consistency.as_ref();
         let mode = keyspace.options.mode;
-        let plan =
-            consistency::write_plan(&keyspace.name, mode, Operation::Write, consistency.as_ref())?;
+        let plan = consistency::write_plan(&keyspace.name, mode, Operation::Write, consistency)?;
         let plan = match plan {
             WritePlan::Eventual(plan) => plan,
             // The write still needs a dot, because the log commits it as a delta.
@@ -464,7 +458,7 @@ impl Gateway {
         };
         let write = EventualWrite {
             key_ref: Self::eventual_key_ref(keyspace, &request.key, &context)?,
-            session: self.session(keyspace, consistency.as_ref())?,
+            session: self.session(keyspace, request.consistency.as_ref())?,
             plan: &plan,
             update,
             context: request.context.as_ref(),
@@ -475,7 +469,6 @@ impl Gateway {
         let request_id = request_id_to_wire(&write.request_id);
         let resend = || {
             Request::Update(v1::UpdateRequest {
-                consistency: consistency.clone(),
                 request_id,
                 ..request.clone()
             })
@@ -487,7 +480,7 @@ impl Gateway {
                 dot: written.dot,
             })
         };
-        self.eventual_write(write, &context, resend, respond).await
+        self.eventual_write(&write, &context, resend, respond).await
     }
 
     /// The resulting value of a typed key, as far as its coordinator knows.
@@ -649,11 +642,11 @@ impl Gateway {
     /// Serves an operation of a batch as a request of its own.
     async fn execute_as_request<T: OperationResponse>(
         &self,
-        request: Request,
+        mut request: Request,
         context: Context,
     ) -> Result<T, GatewayError> {
-        let response = Box::pin(self.execute_through_splits(request, context)).await?;
-        T::unpack(response).ok_or_else(|| GatewayError::internal("unexpected response type"))
+        let response = Box::pin(self.execute_through_splits(&mut request, context)).await?;
+        T::unpack(*response).ok_or_else(|| GatewayError::internal("unexpected response type"))
     }
 
     async fn execute_batch_operation(

@@ -18,18 +18,18 @@ impl Gateway {
     /// Writes, and retries if the range is split or merged meanwhile.
     pub(crate) async fn write_through_splits(
         &self,
-        mut request: WriteRequest,
+        request: &mut WriteRequest,
         context: &Context,
     ) -> Result<WriteResult, EventualError> {
         // The error of an attempt that a range may have accepted before it ended.
         let mut lost: Option<EventualError> = None;
         loop {
-            let error = match self.eventual().write(&request).await {
+            let error = match self.eventual().write(request).await {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
             let catalog = self.node().catalog();
-            let should_retry = self.is_caused_by_split(&error, &request, &catalog);
+            let should_retry = self.is_caused_by_split(&error, request, &catalog);
             let error = match lost.take() {
                 Some(lost) if error.effect() == Effect::None => lost,
                 _ => error,

@@ -67,7 +67,10 @@ pub fn receipt(
     let mut replicas = Vec::with_capacity(2);
     replicas.push(node.0);
     let committed = level.level == v1::Level::Linearizable as i32;
-    if let Some(leader) = group.leader().filter(|leader| committed && *leader != node) {
+    if committed
+        && !is_leader
+        && let Some(leader) = group.leader().filter(|leader| *leader != node)
+    {
         replicas.push(leader.0);
     }
     v1::Receipt {

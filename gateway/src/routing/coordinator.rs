@@ -95,6 +95,10 @@ impl Gateway {
             return Ok(None);
         }
         let mut others = self.coordinators(range, quorum).into_iter();
+        if others.len() == 0 {
+            // Return early, because even an empty `FuturesUnordered` allocates the space for one call.
+            return Ok(None);
+        }
         let send = |node| {
             let remaining = context.deadline.saturating_duration_since(Instant::now());
             self.forward(node, range.id, request(), context, remaining)

@@ -10,12 +10,13 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quorate_cluster::catalog::CatalogView;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::causal::Context as CausalContext;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{RangeId, boxed_future};
 use tokio::time::Instant;
 
+use crate::dispatch::BoxedResult;
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -100,10 +101,10 @@ impl Gateway {
     /// token's entry for that range is skipped instead, and the receipt reports it.
     pub(crate) async fn execute_with_known_ranges(
         &self,
-        request: Request,
+        request: &mut Request,
         context: Context,
-    ) -> Result<Response, GatewayError> {
-        let fields = CausalFields::from_request(&request);
+    ) -> BoxedResult {
+        let fields = CausalFields::from_request(request);
         let token = fields.token.filter(|token| !token.is_empty());
         let mut ranges = token.map_or_else(Vec::new, |token| {
             SessionToken::ranges_in(self.cluster(), token)

@@ -6,9 +6,10 @@
 use std::time::Duration;
 
 use quorate_cluster::catalog::KeyspaceView;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::{RangeId, RequestHandle, boxed_future};
 
+use crate::dispatch::BoxedResult;
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -40,26 +41,24 @@ impl Gateway {
     /// A [`GatewayError`], which states the request's effect on the data.
     pub(crate) async fn execute_through_splits(
         &self,
-        request: Request,
-        context: Context,
-    ) -> Result<Response, GatewayError> {
-        let catalog = self.node().catalog();
-        let keyspace = keyspace_of(&request).and_then(|request_id| catalog.keyspace(request_id));
-        // This node may not know yet that a range is about to end. No copy is needed for a forwarded request,
-        // whose sender keeps one, or for a batch, which retries its own parts.
-        if context.forwarded.is_some()
-            || matches!(request, Request::Batch(_))
-            || !keyspace.is_some_and(KeyspaceView::supports_splits)
-        {
-            return self.execute(request, context).await;
-        }
-        let (request, is_id_generated) = self.ensure_request_id(request);
-        let context = Context {
-            is_id_generated,
-            ..context
+        request: &mut Request,
+        mut context: Context,
+    ) -> BoxedResult {
+        let supports_splits = |name| {
+            let catalog = self.node().catalog();
+            catalog
+                .keyspace(name)
+                .is_some_and(KeyspaceView::supports_splits)
         };
-        match self.execute(request.clone(), context).await {
-            Err(ended @ GatewayError::RangeEnded { .. }) => {
+        // The sender of a forwarded request retries it, and a batch retries its own parts.
+        let may_retry = context.forwarded.is_none()
+            && !matches!(request, Request::Batch(_))
+            && keyspace_of(request).is_some_and(supports_splits);
+        if may_retry {
+            context.is_id_generated = self.ensure_request_id(request);
+        }
+        match self.execute(request, context).await {
+            Err(ended @ GatewayError::RangeEnded { .. }) if may_retry => {
                 self.retry_on_successors(request, context, ended).await
             }
             result => result,
@@ -70,10 +69,10 @@ impl Gateway {
     #[boxed_future]
     async fn retry_on_successors(
         &self,
-        request: Request,
+        request: &Request,
         context: Context,
         ended: GatewayError,
-    ) -> Result<Response, GatewayError> {
+    ) -> BoxedResult {
         // The handle of a write that a range may have applied before it ended.
         let mut lost: Option<RequestHandle> = None;
         let mut result = Err(ended);
@@ -83,7 +82,7 @@ impl Gateway {
                 break;
             }
             self.wait_for_successors(range).await;
-            result = self.execute(request.clone(), context).await;
+            result = self.execute(request, context).await;
         }
         result.map_err(|error| adjust_error_effect(error, lost))
     }
@@ -95,9 +94,9 @@ impl Gateway {
         }
     }
 
-    /// Assigns a request ID to a write that has none. Also returns whether it did.
-    fn ensure_request_id(&self, mut request: Request) -> (Request, bool) {
-        let request_id = match &mut request {
+    /// Assigns a request ID to a write that has none. Returns whether it did.
+    fn ensure_request_id(&self, request: &mut Request) -> bool {
+        let request_id = match request {
             Request::Put(put) => &mut put.request_id,
             Request::Delete(delete) => &mut delete.request_id,
             Request::CompareAndSet(cas) => &mut cas.request_id,
@@ -114,12 +113,12 @@ impl Gateway {
             | Request::Outcome(_)
             | Request::AwaitConverged(_)
             | Request::LeaseKeepAlive(_)
-            | Request::LeaseShow(_) => return (request, false),
+            | Request::LeaseShow(_) => return false,
         };
         let is_id_generated = request_id.is_none();
         if is_id_generated {
             *request_id = request_id_to_wire(&self.request_ids().next(self.node().clock()));
         }
-        (request, is_id_generated)
+        is_id_generated
     }
 }

@@ -65,7 +65,7 @@ impl Lease for LeaseService {
                 serve_typed(
                     &gateway,
                     &principal,
-                    Request::LeaseKeepAlive(request?),
+                    &mut Request::LeaseKeepAlive(request?),
                     context,
                 )
                 .await

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::access::Principal;
+use crate::dispatch::BoxedResult;
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::deadline;
@@ -35,7 +36,8 @@ pub const PIPELINE_RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// A response before it is queued.
 struct CompletedRequest {
-    response: v1::PipelineResponse,
+    id: u64,
+    response: Box<Response>,
     /// The request's effect, for the error in case the response is dropped.
     effect: Effect,
     permit: OwnedSemaphorePermit,
@@ -43,7 +45,8 @@ struct CompletedRequest {
 
 /// A queued response, with its share of the stream's limits.
 struct QueuedResponse {
-    response: v1::PipelineResponse,
+    id: u64,
+    response: Box<Response>,
     _permit: OwnedSemaphorePermit,
     _bytes: UnreadBytes,
 }
@@ -72,7 +75,10 @@ impl Stream for ResponseStream {
         // Dequeuing a response releases its permit and its bytes.
         self.queue
             .poll_recv(task)
-            .map(|next| next.map(|item| item.map(|queued_response| queued_response.response)))
+            .map_ok(|queued| v1::PipelineResponse {
+                id: queued.id,
+                response: Some(*queued.response),
+            })
     }
 }
 
@@ -137,21 +143,16 @@ async fn drive<Requests>(
 async fn handle_request(
     gateway: &Gateway,
     principal: &Principal,
-    request: v1::PipelineRequest,
+    mut request: v1::PipelineRequest,
     permit: OwnedSemaphorePermit,
 ) -> CompletedRequest {
-    let id = request.id;
     let is_read_only_batch = request.request.as_ref().is_some_and(is_read_only_batch);
-    let response = match serve(gateway, principal, request).await {
-        Ok(response) => response,
-        Err(error) => Response::Error(error.into()),
-    };
+    let result = serve(gateway, principal, &mut request).await;
+    let response = result.unwrap_or_else(|error| Box::new(Response::Error(error.into())));
     CompletedRequest {
+        id: request.id,
         effect: effect_of(&response, is_read_only_batch),
-        response: v1::PipelineResponse {
-            id,
-            response: Some(response),
-        },
+        response,
         permit,
     }
 }
@@ -159,14 +160,15 @@ async fn handle_request(
 async fn serve(
     gateway: &Gateway,
     principal: &Principal,
-    request: v1::PipelineRequest,
-) -> Result<Response, GatewayError> {
+    request: &mut v1::PipelineRequest,
+) -> BoxedResult {
     let now = Instant::now();
     let deadline = deadline::for_pipelined(request.timeout_ms, now)?;
     let problem =
         "specify one of get, put, delete, scan, batch, compare_and_set, txn, history, outcome";
     let request = request
         .request
+        .as_mut()
         .ok_or_else(|| GatewayError::field("request", problem))?;
     let context = Context::new(now, deadline);
     gateway
@@ -180,11 +182,12 @@ fn prepare_for_queue(
     unread_bytes: &Arc<AtomicUsize>,
 ) -> QueuedResponse {
     let CompletedRequest {
+        id,
         mut response,
         effect,
         permit,
     } = completed;
-    let mut bytes = response.response.as_ref().map_or(0, payload_bytes);
+    let mut bytes = payload_bytes(&response);
     let waiting = unread_bytes.load(Ordering::Relaxed);
     if bytes > 0 && waiting > 0 && waiting + bytes > PIPELINE_RESPONSE_BYTES_MAX {
         let error = GatewayError::Overloaded {
@@ -192,16 +195,35 @@ fn prepare_for_queue(
             limit: format!("{PIPELINE_RESPONSE_BYTES_MAX} bytes").into(),
             effect,
         };
-        response.response = Some(Response::Error(error.into()));
+        *response = Response::Error(error.into());
         bytes = 0;
     }
     unread_bytes.fetch_add(bytes, Ordering::Relaxed);
     QueuedResponse {
+        id,
         response,
         _permit: permit,
         _bytes: UnreadBytes {
             total: Arc::clone(unread_bytes),
             bytes,
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn future_bytes<F>(
+        _: fn(&'static Gateway, &'static Principal, v1::PipelineRequest, OwnedSemaphorePermit) -> F,
+    ) -> usize {
+        size_of::<F>()
+    }
+
+    /// The future is copied several times per request, so its size shows in the throughput of reads.
+    #[test]
+    fn future_of_a_request_is_small() {
+        let bytes = future_bytes(handle_request);
+        assert!(bytes <= 2048, "{bytes} bytes");
     }
 }

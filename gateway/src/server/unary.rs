@@ -20,8 +20,14 @@ pub(crate) async fn unary<T, A: OperationResponse>(
     let now = Instant::now();
     let deadline = deadline::for_call(request.metadata(), now)?;
     let principal = Principal::from_extensions(request.extensions()).per_request();
-    let request = wrap(request.into_inner());
-    let typed = serve_typed(gateway, &principal, request, Context::new(now, deadline)).await?;
+    let mut request = wrap(request.into_inner());
+    let typed = serve_typed(
+        gateway,
+        &principal,
+        &mut request,
+        Context::new(now, deadline),
+    )
+    .await?;
     Ok(Response::new(typed))
 }
 
@@ -29,12 +35,12 @@ pub(crate) async fn unary<T, A: OperationResponse>(
 pub(crate) async fn serve_typed<A: OperationResponse>(
     gateway: &Gateway,
     principal: &Principal,
-    request: Request,
+    request: &mut Request,
     context: Context,
 ) -> Result<A, Status> {
     let response = gateway
         .authorize_and_serve(principal, request, context)
         .await?;
-    let typed = A::unpack(response);
+    let typed = A::unpack(*response);
     Ok(typed.ok_or_else(|| GatewayError::internal("unexpected response type"))?)
 }

@@ -98,16 +98,17 @@ impl Gateway {
     #[boxed_future]
     pub(crate) async fn get(
         &self,
-        request: v1::GetRequest,
+        request: &v1::GetRequest,
         context: Context,
     ) -> Result<v1::GetResponse, GatewayError> {
         let catalog = self.node().catalog();
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;
         let at = Revision(request.at_revision);
-        let fence = request.consistency.as_ref();
-        self.fence(keyspace, &request.key, fence, &context).await?;
-        let read = self.read_params(keyspace, &request.key, at, request.consistency, &context)?;
+        let consistency = request.consistency.as_ref();
+        self.fence(keyspace, &request.key, consistency, &context)
+            .await?;
+        let read = self.read_params(keyspace, &request.key, at, consistency, &context)?;
         let (request, read) = (&request.key, &read);
         let name = &keyspace.name;
         self.run_ladder(&read.plan, &context, |rung, context| async move {
@@ -180,7 +181,7 @@ impl Gateway {
         keyspace: &'a KeyspaceView,
         key: &[u8],
         at: Revision,
-        consistency: Option<v1::Consistency>,
+        consistency: Option<&v1::Consistency>,
         context: &Context,
     ) -> Result<ReadParams<'a>, GatewayError> {
         let operation = if at.is_none() {
@@ -189,8 +190,8 @@ impl Gateway {
             Operation::Snapshot
         };
         let mode = keyspace.options.mode;
-        let plan = consistency::read_plan(&keyspace.name, mode, operation, consistency.as_ref())?;
-        let session = self.session(keyspace, consistency.as_ref())?;
+        let plan = consistency::read_plan(&keyspace.name, mode, operation, consistency)?;
+        let session = self.session(keyspace, consistency)?;
         let (range, key) = range_of(keyspace, key, context)?;
         Ok(ReadParams {
             range,
@@ -317,8 +318,8 @@ impl Gateway {
         let keyspace = any_keyspace(&catalog, &request.keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;
         let limit = validate::history_limit(request.limit)?;
-        let consistency = request.consistency;
-        if consistency::is_eventual(keyspace.options.mode, consistency.as_ref()) {
+        let consistency = request.consistency.as_ref();
+        if consistency::is_eventual(keyspace.options.mode, consistency) {
             return Err(GatewayError::NotImplemented {
                 what: "reading the history of a key from the eventual store".to_owned(),
                 alternative: "strong and mixed keyspaces keep a history of committed writes",

@@ -257,8 +257,11 @@ async fn await_closed(
     wanted: Revision,
     deadline: Instant,
 ) -> Result<(), AttemptError> {
+    if group.closed() >= wanted {
+        return Ok(());
+    }
     let limit = deadline.min(Instant::now() + group.scaled_timeout(CATCH_UP_TIMEOUT));
-    if group.closed() < wanted && group.close_at(wanted, limit).await.is_err() {
+    if group.close_at(wanted, limit).await.is_err() {
         let range = group.range_id();
         return Err(AttemptError::Retryable(GatewayError::NotCaughtUp {
             range,

@@ -128,12 +128,12 @@ impl Gateway {
         &self,
         keyspace: &'a KeyspaceView,
         key: &[u8],
-        (operation, consistency): (Operation, Option<v1::Consistency>),
+        (operation, consistency): (Operation, Option<&v1::Consistency>),
         id: Option<&v1::RequestId>,
         context: Context,
     ) -> Result<Write<'a>, GatewayError> {
-        let context = Self::write_context(keyspace, operation, consistency.as_ref(), context)?;
-        let session = self.session(keyspace, consistency.as_ref())?;
+        let context = Self::write_context(keyspace, operation, consistency, context)?;
+        let session = self.session(keyspace, consistency)?;
         let (range, key) = range_of(keyspace, key, &context)?;
         // A write replaces unproven dots only by waiting until the log has committed them.
         let reads_state = operation != Operation::Write || session.has_unproven(range.id);
@@ -320,13 +320,13 @@ impl Gateway {
     #[boxed_future]
     pub(crate) async fn put(
         &self,
-        mut request: v1::PutRequest,
+        request: &v1::PutRequest,
         context: Context,
     ) -> Result<v1::PutResponse, GatewayError> {
         let catalog = self.node().catalog();
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         let options = &keyspace.options;
-        let level_request = (Operation::Write, request.consistency.take());
+        let level_request = (Operation::Write, request.consistency.as_ref());
         validate::key("key", &request.key, options)?;
         validate::value("value", &request.value, options)?;
         check_put_allowed(&request.key, options)?;
@@ -342,13 +342,13 @@ impl Gateway {
             request.lease,
             options,
         )?;
-        self.fence(keyspace, &request.key, level_request.1.as_ref(), &context)
+        self.fence(keyspace, &request.key, level_request.1, &context)
             .await?;
         lease::check(keyspace, request.lease)?;
-        if let Some(plan) = eventual_plan(keyspace, level_request.1.as_ref())? {
+        if let Some(plan) = eventual_plan(keyspace, level_request.1)? {
             lease::reject_eventual(request.lease)?;
             return self
-                .eventual_put(keyspace, &plan, ttl, (level_request.1, request), context)
+                .eventual_put(keyspace, &plan, ttl, request, context)
                 .await;
         }
         let id = request.request_id.as_ref();
@@ -409,7 +409,7 @@ impl Gateway {
     #[boxed_future]
     pub(crate) async fn delete(
         &self,
-        mut request: v1::DeleteRequest,
+        request: v1::DeleteRequest,
         context: Context,
     ) -> Result<v1::DeleteResponse, GatewayError> {
         if request.prefix {
@@ -431,14 +431,14 @@ impl Gateway {
         } else {
             Operation::CompareAndSet
         };
-        let level_request = (kind, request.consistency.take());
-        self.fence(keyspace, &request.key, level_request.1.as_ref(), &context)
+        let level_request = (kind, request.consistency.as_ref());
+        self.fence(keyspace, &request.key, level_request.1, &context)
             .await?;
         if expected.is_none()
-            && let Some(plan) = eventual_plan(keyspace, level_request.1.as_ref())?
+            && let Some(plan) = eventual_plan(keyspace, level_request.1)?
         {
             return self
-                .eventual_delete(keyspace, &plan, (level_request.1, request), context)
+                .eventual_delete(keyspace, &plan, &request, context)
                 .await;
         }
         let id = request.request_id.as_ref();
@@ -493,7 +493,7 @@ impl Gateway {
         )?;
         let fence = request.consistency.as_ref();
         self.fence(keyspace, &request.key, fence, &context).await?;
-        let level_request = (Operation::CompareAndSet, request.consistency);
+        let level_request = (Operation::CompareAndSet, request.consistency.as_ref());
         let id = request.request_id.as_ref();
         let mut write = self.prepare_write(keyspace, &request.key, level_request, id, context)?;
         let attach = self.attach(keyspace, &mut write, request.lease).await?;

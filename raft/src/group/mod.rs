@@ -30,6 +30,8 @@ use bytes::Bytes;
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader};
+use openraft::metrics::RaftServerMetrics;
+use openraft::type_config::alias::WatchReceiverOf;
 use parking_lot::Mutex;
 use quorate_cluster::distances::Distances;
 use quorate_cluster::node_clock::NodeClock;
@@ -180,6 +182,8 @@ pub struct Group {
     /// Request rate and key sample.
     pub(crate) load: Load,
     pub(crate) raft: RangeRaft,
+    /// Kept here because every request reads the leader, and subscribing costs more than reading.
+    pub(crate) server_metrics: WatchReceiverOf<Consensus, RaftServerMetrics<Consensus>>,
     pub(crate) shared: SharedState,
     pub(crate) calls: Arc<Calls>,
     pub(crate) distances: Arc<Distances>,
@@ -271,8 +275,7 @@ impl Group {
     }
 
     fn leader_id(&self) -> Option<u64> {
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.server_metrics.borrow_watched();
         // openraft does nothing else while it syncs a vote, so on a stalled disk its metrics go stale.
         let is_current =
             self.voted_term.load(Ordering::Acquire) <= vote_to_wire(&metrics.vote).term;

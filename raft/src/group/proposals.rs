@@ -93,7 +93,8 @@ impl Proposals {
         let (sender, receiver) = oneshot::channel();
         let (immediate, guard) = self.admit((command, OneshotResponder(sender)), batching);
         if let Some((command, responder)) = immediate {
-            let sent = self.inner.raft.client_write_ff(command, Some(responder));
+            // Boxed: under load this is rare, and it would triple the size of every proposal's future.
+            let sent = Box::pin(self.inner.raft.client_write_ff(command, Some(responder)));
             sent.await.ok()?;
         }
         Some((receiver, guard))

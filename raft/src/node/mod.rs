@@ -701,6 +701,7 @@ impl Inner {
             self.clock.clone(),
         );
         let group = Arc::new(Group {
+            server_metrics: raft.server_metrics(),
             range,
             node: self.node,
             id,

@@ -21,6 +21,8 @@ pub const CONTEXT_MAX_BYTES: usize = 64 << 10;
 const CHECKSUM_BYTES: usize = 4;
 const SHORT_HASH_BYTES: usize = 4;
 const KEY_HASH_BYTES: usize = 8;
+/// Enough for the dots of the log and three nodes.
+const TYPICAL_BODY_BYTES: usize = 112;
 
 /// Which dots of a key a reader has seen. Opaque to clients, who send it back with their
 /// next write of that key; as text it is hexadecimal.
@@ -107,7 +109,7 @@ impl Context {
         binding: &Binding<'_>,
         source: Option<ContextSource>,
     ) -> Self {
-        let mut body = Writer::default();
+        let mut body = Writer::unversioned(TYPICAL_BODY_BYTES);
         body.raw(&short_hash(binding.cluster));
         body.raw(&short_hash(binding.keyspace));
         body.raw(&stable_hash(binding.key).to_be_bytes());
@@ -119,7 +121,7 @@ impl Context {
             }
         }
         let body = body.finish_vec();
-        let mut sealed = Writer::versioned(VERSION);
+        let mut sealed = Writer::with_capacity(VERSION, 1 + CHECKSUM_BYTES + body.len());
         sealed.count(CHECKSUM_BYTES + body.len());
         sealed.raw(&crc32fast::hash(&body).to_be_bytes());
         sealed.raw(&body);

@@ -56,6 +56,12 @@ impl Writer {
         Self { out }
     }
 
+    /// A writer without a version byte, with capacity for `bytes` bytes.
+    pub(super) fn unversioned(bytes: usize) -> Self {
+        let out = Vec::with_capacity(bytes);
+        Self { out }
+    }
+
     pub(super) fn byte(&mut self, byte: u8) {
         self.out.push(byte);
     }

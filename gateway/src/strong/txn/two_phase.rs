@@ -258,7 +258,7 @@ impl Gateway {
             forwarded: None,
             ..txn.write.context
         };
-        self.get(get, context).await
+        self.get(&get, context).await
     }
 
     /// Makes one attempt. `None`: retry.
