@@ -1,6 +1,7 @@
 //! The retry loop of one request: the endpoint and timeout of each attempt, and the error to return
 //! if all attempts fail.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use quorate_proto::v1;
@@ -19,6 +20,7 @@ use crate::options::{WriteOptions, check_timeout};
 use crate::request::{self, Request, Response};
 use crate::request_ids::{RequestIdGuard, request_id};
 use crate::retry::{RetryDecision, RetryState, is_reused_id};
+use crate::stream::CallResult;
 use crate::{batch_retry, unary};
 
 /// Options for sending one request.
@@ -124,7 +126,7 @@ impl Client {
             },
             None => None,
         };
-        pending.run().await
+        Ok(*pending.run().await?)
     }
 }
 
@@ -167,7 +169,7 @@ impl PendingRequest<'_> {
     }
 
     #[boxed_future]
-    async fn run(&mut self) -> Result<Response, ClientError> {
+    async fn run(&mut self) -> Result<Box<Response>, ClientError> {
         let shared = &self.client.shared;
         loop {
             let Some(attempt_timeout) = self.attempt_timeout() else {
@@ -188,7 +190,7 @@ impl PendingRequest<'_> {
                     let Some(failure) = batch_retry::retryable_failure(&response) else {
                         return Ok(response);
                     };
-                    self.partial = Some(Box::new(response));
+                    self.partial = Some(response);
                     failure
                 }
                 Err(failure) => failure,
@@ -224,46 +226,43 @@ impl PendingRequest<'_> {
     }
 
     /// Ends the request without full success: returns the partial response, or else the error.
-    fn finish(&mut self) -> Result<Response, ClientError> {
+    fn finish(&mut self) -> Result<Box<Response>, ClientError> {
         match self.partial.take() {
             Some(mut response) => {
                 if self.retry_state.maybe_applied {
                     batch_retry::mark_effects_unknown(&self.request, &mut response);
                 }
-                Ok(*response)
+                Ok(response)
             }
             None => Err(self.fail(None)),
         }
     }
 
     /// One attempt, which ends early or is not sent if its endpoint is frozen.
-    async fn monitored_attempt(
-        &self,
-        index: usize,
-        timeout: Duration,
-    ) -> Result<Response, Failure> {
+    async fn monitored_attempt(&self, index: usize, timeout: Duration) -> CallResult {
         let remaining = || self.timeout.saturating_sub(self.started.elapsed());
         let liveness = Liveness::new(&self.client.shared, index, self.visited, remaining());
         if request::is_repeatable(&self.request) {
-            return liveness.monitor(self.attempt(index, timeout)).await;
+            return liveness.monitor(pin!(self.attempt(index, timeout))).await;
         }
         liveness.check(timeout).await?;
         self.attempt(index, timeout.min(remaining())).await
     }
 
     /// One attempt, as a unary call or on a pipeline stream.
-    async fn attempt(&self, index: usize, timeout: Duration) -> Result<Response, Failure> {
+    async fn attempt(&self, index: usize, timeout: Duration) -> CallResult {
         let endpoint = self.client.shared.endpoints.get(index);
-        let request = self.request.clone();
         match &self.client.streams {
             Some(lanes) => {
                 lanes
                     .get_or_open(index, || endpoint.kv())
-                    .call(request, timeout)
+                    .call(&self.request, timeout)
                     .await
             }
             // Boxed: a unary call's future is large and would bloat every pipelined request.
-            None => unary::call(endpoint, request, timeout).await,
+            None => unary::call(endpoint, self.request.clone(), timeout)
+                .await
+                .map(Box::new),
         }
     }
 

@@ -20,7 +20,8 @@ use crate::failure::Failure;
 use crate::limits::{ATTEMPT_GRACE, PIPELINE_IN_FLIGHT_MAX};
 use crate::request::{Request, Response};
 
-type CallResult = Result<Response, Failure>;
+/// The response is boxed because it is large, and passes through several futures.
+pub(crate) type CallResult = Result<Box<Response>, Failure>;
 
 /// A stream, open or opening. Ends when dropped.
 #[derive(Debug)]
@@ -106,19 +107,19 @@ impl PipelineStream {
     }
 
     /// Sends the request and waits up to `timeout` for its response.
-    pub(crate) async fn call(&self, request: Request, timeout: Duration) -> CallResult {
+    pub(crate) async fn call(&self, request: &Request, timeout: Duration) -> CallResult {
         let (registration, result) = self.callers.register()?;
-        let message = v1::PipelineRequest {
-            id: registration.id,
-            request: Some(request),
-            timeout_ms: u32::try_from(timeout.as_millis())
-                .unwrap_or(u32::MAX)
-                .max(1),
-        };
         let exchange = async {
-            if self.outgoing.send(message).await.is_err() {
+            let Ok(slot) = self.outgoing.reserve().await else {
                 return Err(ended_before_sending());
-            }
+            };
+            slot.send(v1::PipelineRequest {
+                id: registration.id,
+                request: Some(request.clone()),
+                timeout_ms: u32::try_from(timeout.as_millis())
+                    .unwrap_or(u32::MAX)
+                    .max(1),
+            });
             result.await.unwrap_or_else(|_| Err(ended()))
         };
         match tokio::time::timeout(timeout + ATTEMPT_GRACE, exchange).await {
@@ -168,7 +169,7 @@ async fn run(
 fn decode_response(response: Option<Response>) -> CallResult {
     match response {
         Some(Response::Error(error)) => Err(Failure::from_wire(error)),
-        Some(response) => Ok(response),
+        Some(response) => Ok(Box::new(response)),
         None => Err(Failure::Lost {
             problem: "empty response".to_owned(),
             timed_out: false,
