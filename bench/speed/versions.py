@@ -4,7 +4,7 @@
     cargo build --profile dist
     python3 bench/speed/versions.py OLD target/dist/quorate [--seconds 4] [--rounds 5] [--ycsb]
 
-One cluster is idle while the other is measured. The medians of the rounds are compared. Build both binaries
+One cluster is idle while the other is measured. Ratios are computed within a round. Build both binaries
 with the same profile. The two measurements of a load are seconds apart, so this resolves smaller differences
 than `goals.py` does on a noisy machine.
 """

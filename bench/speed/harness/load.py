@@ -1,9 +1,10 @@
 """Runs `quorate bench`, and compares loads in alternating rounds."""
 
 import json
+import math
 import statistics
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -63,21 +64,38 @@ class Load:
         return lambda: self.run(cluster)
 
 
+def paired_ratio(values: Sequence[float], baselines: Sequence[float]) -> str:
+    """Formats the geometric mean of the rounds' ratios, with its standard error.
+
+    A round's two values are measured seconds apart, so their ratio cancels the machine's drift.
+    """
+    logs = [math.log(value / baseline) for value, baseline in zip(values, baselines, strict=True)]
+    ratio = math.exp(statistics.mean(logs))
+    if len(logs) == 1:
+        return f"{ratio:.2f}x"
+    return f"{ratio:.2f}x ±{ratio * statistics.stdev(logs) / math.sqrt(len(logs)):.2f}"
+
+
 def compare(name: str, rounds: int, variants: Mapping[str, Callable[[], Result]]) -> None:
     """Runs the variants in turns, and prints their medians with the ratios to the first variant."""
     runs: dict[str, list[Result]] = {variant: [] for variant in variants}
     for _ in range(rounds):
         for variant, measure in variants.items():
             runs[variant].append(measure())
-    base = None
+    base = list(zip(*next(iter(runs.values())), strict=True))
     for variant, results in runs.items():
-        own = Result(*map(statistics.median, zip(*results, strict=True)))
-        base = base or own
+        columns = list(zip(*results, strict=True))
+        own = Result(*map(statistics.median, columns))
+        ratios = {
+            field: paired_ratio(columns[index], base[index])
+            for index, field in enumerate(Result._fields)
+            if field != "errors"
+        }
         print(
-            f"{name:20} {variant:16} {own.per_second:8.0f}/s ({own.per_second / base.per_second:.2f}x)  "
-            f"p50 {own.p50_us:6.0f} us ({own.p50_us / base.p50_us:.2f}x)  "
-            f"p99 {own.p99_us:7.0f} us ({own.p99_us / base.p99_us:.2f}x)  "
-            f"cpu {own.cpu_us:6.1f} us ({own.cpu_us / base.cpu_us:.2f}x)  "
+            f"{name:20} {variant:16} {own.per_second:8.0f}/s ({ratios['per_second']})  "
+            f"p50 {own.p50_us:6.0f} us ({ratios['p50_us']})  "
+            f"p99 {own.p99_us:7.0f} us ({ratios['p99_us']})  "
+            f"cpu {own.cpu_us:6.1f} us ({ratios['cpu_us']})  "
             f"errors {sum(result.errors for result in results):.0f}",
             flush=True,
         )
