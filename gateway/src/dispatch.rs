@@ -17,17 +17,14 @@ use crate::request::errors::GatewayError;
 use crate::request::key::keyspace_of;
 use crate::request::receipt::as_micros;
 use crate::request::response::{
-    OperationResponse, attach_guard, effect_of, is_read_only_batch, payload_bytes, receipt_in,
+    BoxedResult, OperationResponse, attach_guard, effect_of, is_read_only_batch, payload_bytes,
+    receipt_in,
 };
 use crate::request::validate;
 
 /// Responses of at least this size count against the admission limit until the client has received them.
 /// Smaller ones are bounded by the number of requests in flight.
 pub const LARGE_RESPONSE_BYTES: usize = 16 << 10;
-
-/// The result of a request inside the gateway. A response has over 500 bytes and a request almost 300, and every
-/// `async fn` that takes or returns one by value copies it. Requests are therefore borrowed, and responses boxed.
-pub(crate) type BoxedResult = Result<Box<Response>, GatewayError>;
 
 impl Gateway {
     /// Admits and executes a request of any kind, and records its metrics.

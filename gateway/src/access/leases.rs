@@ -19,13 +19,13 @@ use quorate_types::{Author, LeaseId, Reason, RequestHandle, boxed_future};
 
 use super::Principal;
 use super::audit::code_of;
-use crate::dispatch::{BoxedResult, request_bytes};
+use crate::dispatch::request_bytes;
 use crate::gateway::Gateway;
 use crate::metrics::OperationLabel;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace_of;
-use crate::request::response::payload_bytes;
+use crate::request::response::{BoxedResult, payload_bytes};
 
 /// Maximum number of leases of one request that are looked up at a time.
 pub const LEASE_LOOKUPS_MAX: usize = 8;

@@ -8,6 +8,11 @@ use quorate_storage::engine::Version;
 use quorate_types::Effect;
 
 use crate::request::budget::is_omitted;
+use crate::request::errors::GatewayError;
+
+/// The result of a request inside the gateway. A response has over 500 bytes and a request almost 300, and every
+/// `async fn` that takes or returns one by value copies it. Requests are therefore borrowed, and responses boxed.
+pub(crate) type BoxedResult = Result<Box<Response>, GatewayError>;
 
 /// The response of an operation.
 pub trait OperationResponse: Sized + Send {

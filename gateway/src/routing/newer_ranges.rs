@@ -16,11 +16,10 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{RangeId, boxed_future};
 use tokio::time::Instant;
 
-use crate::dispatch::BoxedResult;
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-use crate::request::response::receipt_in;
+use crate::request::response::{BoxedResult, receipt_in};
 use crate::request::session_token::SessionToken;
 
 /// Maximum time that a request waits for this node to learn of a range, among near nodes.

@@ -9,12 +9,12 @@ use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::{RangeId, RequestHandle, boxed_future};
 
-use crate::dispatch::BoxedResult;
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace_of;
 use crate::request::request_ids::request_id_to_wire;
+use crate::request::response::BoxedResult;
 use crate::routing::leader::adjust_error_effect;
 
 /// Pause between two attempts on a range that is being merged.

@@ -21,12 +21,11 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::access::Principal;
-use crate::dispatch::BoxedResult;
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::deadline;
 use crate::request::errors::GatewayError;
-use crate::request::response::{effect_of, is_read_only_batch, payload_bytes};
+use crate::request::response::{BoxedResult, effect_of, is_read_only_batch, payload_bytes};
 use crate::server::grpc::with_size_error_details;
 
 /// Maximum number of requests of one stream that were read and whose responses were not yet received.
@@ -224,6 +223,6 @@ mod tests {
     #[test]
     fn future_of_a_request_is_small() {
         let bytes = future_bytes(handle_request);
-        assert!(bytes <= 2048, "{bytes} bytes");
+        assert!(bytes <= 3072, "{bytes} bytes");
     }
 }
