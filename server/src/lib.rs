@@ -27,6 +27,7 @@ mod page_rules;
 mod rollouts;
 pub mod secret_keys;
 pub mod server;
+mod shutdown_signals;
 mod start;
 
 pub use grpc::routes;

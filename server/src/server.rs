@@ -30,9 +30,7 @@ use quorate_storage::log::{LogError, LogIdentity, LogOptions, NodeLog};
 use quorate_tls::{Acceptor, CertificateOwner, CertsError, Credentials, Port};
 use quorate_types::{ClientId, NodeId, chain, stable_hash};
 use thiserror::Error;
-use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use crate::address::{HostPort, is_outside_loopback};
@@ -41,6 +39,7 @@ use crate::certificates;
 use crate::jwt_keys::{self, JwtSource};
 use crate::node_load;
 use crate::notify::{self, ServiceState};
+use crate::shutdown_signals::ShutdownSignals;
 use crate::start::start_gateway;
 
 /// The target of this module's log events. Operators' log filters name it, so it must not change.
@@ -252,8 +251,8 @@ struct Node {
 ///
 /// [`ServerError`] if the node fails to start or fails while running.
 pub async fn run(options: ServerOptions) -> Result<(), ServerError> {
-    let mut metrics = None;
-    while serve(&options, &mut metrics).await? == ExitReason::OldCopy {
+    let (mut metrics, mut signals) = (None, None);
+    while serve(&options, &mut metrics, &mut signals).await? == ExitReason::OldCopy {
         set_aside(&options.dir)?;
     }
     Ok(())
@@ -287,10 +286,12 @@ fn set_aside(dir: &Path) -> Result<(), ServerError> {
     Ok(())
 }
 
-/// Serves until the node shuts down. The metrics recorder is installed once per process.
+/// Serves until the node shuts down. The metrics recorder and the signal handlers are installed once per
+/// process.
 async fn serve(
     options: &ServerOptions,
     recorder: &mut Option<PrometheusHandle>,
+    signals: &mut Option<ShutdownSignals>,
 ) -> Result<ExitReason, ServerError> {
     let credentials = match &options.certs_dir {
         Some(dir) => Some(Credentials::open(dir, CertificateOwner::Node)?),
@@ -325,6 +326,12 @@ async fn serve(
     if let Some(credentials) = credentials {
         tokio::spawn(watch_auth_enabled(credentials, node.raft.watch_catalog()));
     }
+    // Not earlier, so that a signal ends a start that waits for peers. Not later, because a node that has
+    // served a request must shut down cleanly.
+    let signals = match signals {
+        Some(signals) => signals,
+        None => signals.insert(ShutdownSignals::install().map_err(ServerError::Signals)?),
+    };
     let (stop, stopped) = watch::channel(false);
     let (stop_peers, peers_stopped) = watch::channel(false);
     let until = |mut stopped: watch::Receiver<bool>| -> BoxFuture<'static, ()> {
@@ -363,9 +370,7 @@ async fn serve(
         );
     }
     let exit_reason = tokio::select! {
-        signal_result = wait_for_shutdown(options.stdin_watch) => {
-            signal_result.map(|()| ExitReason::Stopped).map_err(ServerError::Signals)
-        }
+        () = signals.wait(options.stdin_watch) => Ok(ExitReason::Stopped),
         failed = wait_for_disk_failure(&node.raft) => Err(failed),
         () = node.raft.wait_until_reset_needed() => Ok(ExitReason::OldCopy),
         served = &mut serving => match served {
@@ -688,24 +693,6 @@ fn raft_options(options: &ServerOptions) -> RaftNodeOptions {
         flush_entries: options.kept_entries.unwrap_or(defaults.flush_entries),
         ..defaults
     }
-}
-
-async fn wait_for_shutdown(stdin_watch: bool) -> io::Result<()> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-        () = wait_for_stdin_eof(), if stdin_watch => {}
-    }
-    Ok(())
-}
-
-async fn wait_for_stdin_eof() {
-    let mut stdin = tokio::io::stdin();
-    let mut buffer = [0; 64];
-    // The parent writes nothing, so end of file or an error means that it is gone.
-    while matches!(stdin.read(&mut buffer).await, Ok(read) if read > 0) {}
 }
 
 /// Waits until the log, the engine or a replica fails, and returns the error.

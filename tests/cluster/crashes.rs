@@ -1,11 +1,14 @@
 //! kill -9 under load: a random node, the leader, or all nodes at once. Every acknowledged write can be
 //! read back, and no value appears that was never written.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
 use quorate_client::ClientOptions;
 use quorate_types::stable_hash;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{Cluster, READY_TIMEOUT, count_from_env, wait_until};
 #[cfg(feature = "planted-faults")]
@@ -35,6 +38,33 @@ async fn a_node_whose_log_cannot_be_written_serves_and_stops() {
     cluster.node(1).log_to(&log);
     cluster.ready().await;
     assert!(cluster.node(1).terminate().await.success());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sigterm_right_after_the_first_response_stops_a_node_cleanly() {
+    let mut cluster = Cluster::start(1).await;
+    let node = cluster.node(1);
+    node.kill();
+    for _ in 0..3 {
+        node.start();
+        let pid = Pid::from_raw(node.pid().try_into().unwrap()).unwrap();
+        // The port is bound early, but the server responds only once it serves.
+        wait_until("a response", READY_TIMEOUT, async || {
+            let Ok(mut stream) = TcpStream::connect(node.listen) else {
+                return false;
+            };
+            stream.set_read_timeout(Some(READY_TIMEOUT)).unwrap();
+            stream
+                .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+                .unwrap();
+            stream.read_exact(&mut [0]).is_ok()
+        })
+        .await;
+        // Starting `kill` would take too long.
+        kill_process(pid, Signal::TERM).unwrap();
+        let status = node.wait_for_exit().await;
+        assert!(status.success(), "{status}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
