@@ -142,37 +142,6 @@ fn segments_are_reused() {
 }
 
 #[test]
-fn long_log_reuses_segments_that_are_freed_together_and_deletes_them_once_short() {
-    simulate(async {
-        let disk = SimDisk::new();
-        let log = open(&disk, options()).unwrap();
-        let group = log.group(1);
-        let mut written = Vec::new();
-        // Each round fills about 20 segments, and then frees those of the round before.
-        for first in [1, 401, 801, 1201] {
-            let before = disk.counts().bytes_written;
-            for index in first..first + 400 {
-                append(&group, vec![entry(2, index, vec![1; 1000])])
-                    .await
-                    .unwrap();
-            }
-            let id = LogId {
-                term: 2,
-                index: first,
-            };
-            finish(|done| group.purge(id, done)).await.unwrap();
-            written.push(disk.counts().bytes_written - before);
-        }
-        // The first round writes each byte twice: as a zero, and as data.
-        assert!(written[3] < written[0] * 6 / 10, "{written:?}");
-
-        churn(&log, 1, 100).await;
-        let files = disk.list(dir()).unwrap();
-        assert!(files.len() <= 14, "{files:?}");
-    });
-}
-
-#[test]
 fn fully_live_log_is_not_compacted() {
     simulate(async {
         let disk = SimDisk::new();

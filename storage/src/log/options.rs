@@ -38,8 +38,7 @@ pub struct LogOptions {
     /// With more segments than this, live records are moved out of the oldest one, provided that at
     /// least half of the log is dead.
     pub segments_kept_target: usize,
-    /// Maximum number of free segments kept for reuse in a short log. A longer one keeps up to twice as
-    /// many as it has in use.
+    /// Maximum number of free segments kept for reuse.
     pub spare_segments_max: usize,
     /// How long a write that needs no sync of its own waits to share another batch.
     pub lazy_delay: Duration,

@@ -5,9 +5,6 @@ use super::live_records::LiveRecords;
 use super::segment::{LogDir, NEW_SPARE, Preallocation, Segment, Segments};
 use super::{LogError, LogIdentity, LogOptions};
 
-/// How many free segments are kept for each one in use. Reusing a segment saves filling a new one with zeros.
-const SPARES_PER_SEGMENT: usize = 2;
-
 /// The commit worker's segment allocator.
 pub(super) struct SegmentAllocator {
     dir: LogDir,
@@ -168,23 +165,9 @@ impl SegmentAllocator {
             .range(..first_needed)
             .map(|(number, _)| *number)
             .collect();
-        if free.is_empty() {
-            return Ok(());
-        }
-        // A busy log frees many segments at once, and soon needs as many again.
-        let in_use = self.count() - free.len();
-        let spares_max = self
-            .options
-            .spare_segments_max
-            .max(in_use * SPARES_PER_SEGMENT);
-        while self.spares.len() > spares_max
-            && let Some(spare) = self.spares.pop()
-        {
-            self.dir.remove_spare(spare)?;
-        }
         for number in free {
             self.segments.write().remove(&number);
-            let keep = self.spares.len() < spares_max;
+            let keep = self.spares.len() < self.options.spare_segments_max;
             self.dir.retire(number, keep)?;
             if keep {
                 self.spares.push(number);
