@@ -3,7 +3,6 @@
 import json
 import math
 import statistics
-import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -41,7 +40,7 @@ class Load:
     options: tuple[str, ...] = ()
 
     def run(self, cluster: Cluster) -> Result:
-        """Measures the load, and reports failed requests. Raises `BenchmarkError` if none succeeds."""
+        """Measures the load. Raises `BenchmarkError` if no request succeeds."""
         warmup = min(self.seconds / 4, WARMUP_MAX_SECONDS) if self.warmup else 0
         arguments = ["--workload", self.workload, "--level", self.level, "--keys", str(self.keys)]
         arguments += ["--clients", str(self.clients), "--depth", str(self.depth), *self.options]
@@ -50,8 +49,6 @@ class Load:
         report = json.loads(cluster.run("bench", *arguments, keyspace=self.keyspace))
         # The CPU time includes the warm-up, and the request count does not, so compare their rates.
         cores = (cluster.cpu_seconds() - cpu_before) / (time.monotonic() - began)
-        for message, times in report.get("messages", []):
-            print(f"    {times} failed: {message}", file=sys.stderr)
         return Result(
             requests=report["ops"],
             errors=report["errors"],
