@@ -129,15 +129,57 @@ fn segments_are_reused() {
         let disk = SimDisk::new();
         let log = open(&disk, options()).unwrap();
         churn(&log, 1, 300).await;
-        let before = disk.counts().bytes_written;
+        let before = disk.counts().bytes_filled;
         churn(&log, 1, 300).await;
-        let zeros_and_batches = disk.counts().bytes_written - before;
-        // An entry of 1,000 bytes takes three sectors and its seal one. Zero-filling new segments
-        // would double that.
-        assert!(
-            zeros_and_batches < 300 * 4 * 512 * 11 / 10,
-            "{zeros_and_batches}"
-        );
+        assert_eq!(disk.counts().bytes_filled, before);
+    });
+}
+
+#[test]
+fn segments_that_are_freed_together_are_reused_and_expire_if_not() {
+    simulate(async {
+        let disk = SimDisk::new();
+        let log = open(&disk, options()).unwrap();
+        let group = log.group(1);
+        let mut filled = Vec::new();
+        // Each round fills about 20 segments, and then frees them.
+        for first in [1, 401, 801] {
+            for index in first..first + 400 {
+                append(&group, vec![entry(2, index, vec![1; 1000])])
+                    .await
+                    .unwrap();
+            }
+            let (term, index) = (2, first + 398);
+            finish(|done| group.purge(LogId { term, index }, done))
+                .await
+                .unwrap();
+            // A later batch records that the segments are free.
+            finish(|done| {
+                group.purge(
+                    LogId {
+                        term,
+                        index: index + 1,
+                    },
+                    done,
+                )
+            })
+            .await
+            .unwrap();
+            filled.push(disk.counts().bytes_filled);
+        }
+        assert!(filled[2] - filled[0] < filled[0] / 4, "{filled:?}");
+
+        let spares = || {
+            let files = disk.list(dir()).unwrap();
+            files
+                .iter()
+                .filter(|name| name.starts_with("spare-"))
+                .count()
+        };
+        tokio::time::sleep(options().spare_retention / 2).await;
+        assert!(spares() > 15, "{}", spares());
+        tokio::time::sleep(options().spare_retention).await;
+        assert_eq!(spares(), options().spare_segments_kept);
     });
 }
 

@@ -27,6 +27,9 @@ pub use real::RealDisk;
 pub use sim::SimDisk;
 pub use worker::{NextStep, Notifier, Worker, WorkerHandle};
 
+/// The usual size of a page in the operating system's page cache.
+pub(crate) const PAGE_BYTES: u64 = 4096;
+
 /// How [`Disk::open`] handles an existing or missing file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
@@ -135,6 +138,9 @@ pub trait DiskFile: Send + Sync + Debug {
     fn fill(&self, zeros: &[u8], offset: u64) -> io::Result<()> {
         self.write_at(zeros, offset)
     }
+
+    /// Advises the operating system that the synced contents will not be read again.
+    fn evict_from_cache(&self) {}
 
     /// Truncates the file, or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;

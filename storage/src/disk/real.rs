@@ -12,15 +12,13 @@ use std::time::{Duration, Instant};
 
 use super::blocking::{is_multi_threaded, run_blocking};
 use super::worker::spawn_thread;
-use super::{DirLock, Disk, DiskFile, Notifier, OpenMode, Worker, WorkerHandle};
+use super::{DirLock, Disk, DiskFile, Notifier, OpenMode, PAGE_BYTES, Worker, WorkerHandle};
 
 /// The file that is locked to lock its directory.
 const LOCK_FILE: &str = "LOCK";
 /// New directories and files are private to their owner: they hold values, password hashes and the session key.
 const DIR_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
-/// Size of each preallocation write: one page.
-const FILL_WRITE_BYTES: usize = 4096;
 /// Gives about a tenth of a busy thread's CPU share. The work must still finish, because flushes
 /// may be waiting for it.
 #[cfg(target_os = "linux")]
@@ -213,11 +211,17 @@ impl DiskFile for RealFile {
     /// KiB).
     fn fill(&self, zeros: &[u8], offset: u64) -> io::Result<()> {
         let mut at = offset;
-        for page in zeros.chunks(FILL_WRITE_BYTES) {
+        for page in zeros.chunks(PAGE_BYTES as usize) {
             self.write_at(page, at)?;
             at += page.len() as u64;
         }
         Ok(())
+    }
+
+    #[cfg(target_os = "linux")]
+    fn evict_from_cache(&self) {
+        // This is only advice, so a failure is harmless.
+        let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

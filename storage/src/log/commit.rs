@@ -26,7 +26,7 @@ use super::queue::{Action, Item, QueueStatus};
 use super::record::Record;
 use super::scan::LogEnd;
 use super::segment_allocator::SegmentAllocator;
-use crate::disk::{DirLock, Disk, NextStep, Worker};
+use crate::disk::{DirLock, Disk, NextStep, PAGE_BYTES, Worker};
 
 /// How long the planted bug `AcknowledgeBeforeWrite` delays a write.
 const PLANTED_WRITE_DELAY: Duration = Duration::from_millis(100);
@@ -197,7 +197,11 @@ impl Committer {
             return Ok(NextStep::Again);
         }
         if !status.has_lazy && !self.unsealed {
-            return Ok(NextStep::Wait);
+            let spares = self.allocator.spares();
+            spares.remove_expired()?;
+            return Ok(spares
+                .time_until_expiry()
+                .map_or(NextStep::Wait, NextStep::WaitTimeout));
         }
         // The bell rings only for new work, so a step that finds none means the delay has elapsed.
         self.has_waited = true;
@@ -292,9 +296,14 @@ impl Committer {
             self.offset + self.buffer.len() as u64 <= active.bytes,
             "a batch must fit"
         );
+        let bytes = self.buffer.len() as u64;
+        // If the last page were only partly written and not cached, the kernel would read it from the disk first.
+        let end = (self.offset + bytes)
+            .next_multiple_of(PAGE_BYTES)
+            .min(active.bytes);
+        self.buffer.resize((end - self.offset) as usize, 0);
         let written = active.file.write_at(&self.buffer, self.offset);
         written.map_err(LogError::disk("write to the log"))?;
-        let bytes = self.buffer.len() as u64;
         Counts::add(&self.shared.counts.bytes_written, bytes);
         metrics::counter!("quorate_log_bytes_total").increment(bytes);
         Ok(())
@@ -386,6 +395,7 @@ impl Committer {
     /// Performs segment maintenance between two batches.
     fn maintain_segments(&mut self) -> Result<(), LogError> {
         self.allocator.reclaim(self.first_needed)?;
+        self.allocator.spares().remove_expired()?;
         if self.moves.is_empty()
             && let Some(oldest) = self.allocator.segment_to_compact(&self.live)
         {

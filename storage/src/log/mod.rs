@@ -30,6 +30,7 @@ mod recover;
 mod scan;
 mod segment;
 mod segment_allocator;
+mod spares;
 
 pub use error::LogError;
 pub use format::FORMAT_VERSION;

@@ -351,13 +351,13 @@ fn open_segments(
     Ok(segments)
 }
 
-/// Deletes spare segments beyond `spare_segments_max` and returns the remaining ones.
+/// Deletes spare segments beyond `spare_segments_kept` and returns the remaining ones.
 fn trim_spares(
     dir: &LogDir,
     mut spares: Vec<u64>,
     options: &LogOptions,
 ) -> Result<Vec<u64>, LogError> {
-    for spare in spares.drain(options.spare_segments_max.min(spares.len())..) {
+    for spare in spares.drain(options.spare_segments_kept.min(spares.len())..) {
         dir.remove_spare(spare)?;
     }
     Ok(spares)

@@ -40,6 +40,10 @@ pub struct LogOptions {
     pub segments_kept_target: usize,
     /// Maximum number of free segments kept for reuse.
     pub spare_segments_max: usize,
+    /// The number of those that are kept indefinitely.
+    pub spare_segments_kept: usize,
+    /// How long the others are kept if they are not reused.
+    pub spare_retention: Duration,
     /// How long a write that needs no sync of its own waits to share another batch.
     pub lazy_delay: Duration,
 }
@@ -58,7 +62,9 @@ impl Default for LogOptions {
             fill_step_bytes: MIB / 2,
             move_bytes_max: MIB / 4,
             segments_kept_target: 4,
-            spare_segments_max: 8,
+            spare_segments_max: 64,
+            spare_segments_kept: 8,
+            spare_retention: Duration::from_secs(300),
             lazy_delay: Duration::from_millis(500),
         }
     }

@@ -3,6 +3,7 @@
 use super::format::SEGMENT_HEADER_BYTES;
 use super::live_records::LiveRecords;
 use super::segment::{LogDir, NEW_SPARE, Preallocation, Segment, Segments};
+use super::spares::Spares;
 use super::{LogError, LogIdentity, LogOptions};
 
 /// The commit worker's segment allocator.
@@ -13,8 +14,7 @@ pub(super) struct SegmentAllocator {
     segments: Segments,
     active: Segment,
     preallocation: Option<Preallocation>,
-    /// Numbers of the spare files available for reuse.
-    spares: Vec<u64>,
+    spares: Spares,
     /// Set when background preallocation fails. It is not retried until the segment is needed.
     preallocation_failed: bool,
 }
@@ -30,6 +30,7 @@ impl SegmentAllocator {
         spares: Vec<u64>,
     ) -> Self {
         let (preallocation, preallocation_failed) = (None, false);
+        let spares = Spares::new(dir.clone(), spares, &options);
         Self {
             dir,
             identity,
@@ -107,7 +108,7 @@ impl SegmentAllocator {
     }
 
     fn start_preallocation(&mut self) -> Result<Preallocation, LogError> {
-        let spare = self.spares.pop().unwrap_or(NEW_SPARE);
+        let spare = self.spares.take().unwrap_or(NEW_SPARE);
         Preallocation::start(&self.dir, spare, self.options.fill_step_bytes)
     }
 
@@ -166,14 +167,19 @@ impl SegmentAllocator {
             .map(|(number, _)| *number)
             .collect();
         for number in free {
-            self.segments.write().remove(&number);
-            let keep = self.spares.len() < self.options.spare_segments_max;
-            self.dir.retire(number, keep)?;
-            if keep {
-                self.spares.push(number);
+            let segment = self.segments.write().remove(&number);
+            // Readahead leaves large folios in the page cache. After reuse, every commit would dirty a whole one.
+            if let Some(segment) = segment {
+                segment.file.evict_from_cache();
             }
+            self.spares.retire(number)?;
         }
         Ok(())
+    }
+
+    /// The free segments that are kept for reuse.
+    pub(super) fn spares(&mut self) -> &mut Spares {
+        &mut self.spares
     }
 
     /// Returns the oldest segment if it should be compacted: there are too many segments, and at

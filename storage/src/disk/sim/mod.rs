@@ -83,6 +83,8 @@ pub struct Fault {
 pub struct SimCounts {
     /// Bytes passed to write calls.
     pub bytes_written: u64,
+    /// Those of them that only preallocated space.
+    pub bytes_filled: u64,
     /// Successful file syncs.
     pub syncs: u64,
     /// Mutating operations, including syncs.
@@ -625,6 +627,12 @@ impl DiskFile for SimFile {
         let start = state.actual_offset(&self.path, self.number, start);
         state.content(self.number)?.write(start, data);
         result
+    }
+
+    fn fill(&self, zeros: &[u8], offset: u64) -> io::Result<()> {
+        self.write_at(zeros, offset)?;
+        self.disk.shared.lock().counts.bytes_filled += zeros.len() as u64;
+        Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
