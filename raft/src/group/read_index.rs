@@ -2,6 +2,9 @@
 //!
 //! A read only joins a round that starts after it arrived. A round already in flight may have been confirmed
 //! before the acknowledgement of a write that the read must see.
+//!
+//! A follower's request is itself a confirmation: it is sent after the follower's reads arrived, and states
+//! that the follower has not voted in a later term. With up to three voters, the leader needs no other.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -73,6 +76,22 @@ impl LeaderState {
         let mut sets = self.voters.iter();
         sets.all(|voters| voters.intersection(members).count() * 2 > voters.len())
     }
+
+    /// Whether this leader, whose member ID is `id`, and the sender of `request` are a majority in its term.
+    fn is_confirmed_by(&self, id: u64, request: &wire::ReadIndexRequest) -> bool {
+        request.voted_term == vote_to_wire(&self.vote).term
+            && self.is_majority(&BTreeSet::from([id, request.member]))
+    }
+}
+
+/// The local replica as a member of its group.
+#[derive(Debug)]
+pub(crate) struct Member {
+    /// Its Raft member ID.
+    pub(crate) id: u64,
+    /// The highest term that it has stored a vote for. It is raised before the vote is granted, whereas
+    /// openraft's metrics can lag.
+    pub(crate) voted_term: Arc<AtomicU64>,
 }
 
 /// The rounds of one group.
@@ -88,6 +107,8 @@ struct Inner {
     range: RangeId,
     /// This replica's Raft member ID.
     id: u64,
+    /// See [`Member::voted_term`].
+    voted_term: Arc<AtomicU64>,
     pace: Arc<Pace>,
     replication: Arc<ReplicationState>,
     state: Mutex<State>,
@@ -107,7 +128,7 @@ impl ReadRounds {
         raft: RangeRaft,
         calls: Arc<Calls>,
         range: RangeId,
-        id: u64,
+        Member { id, voted_term }: Member,
         pace: Arc<Pace>,
         replication: Arc<ReplicationState>,
         clock: Arc<NodeClock>,
@@ -118,6 +139,7 @@ impl ReadRounds {
                 calls,
                 range,
                 id,
+                voted_term,
                 pace,
                 replication,
                 state: Mutex::default(),
@@ -154,7 +176,10 @@ impl ReadRounds {
 impl ReadRounds {
     /// Like `join`, for a follower's ReadIndex request. Fails instead of forwarding if this node is not the
     /// leader.
-    pub(crate) async fn join_as_leader(&self) -> Result<Barrier, ReadError> {
+    pub(crate) async fn join_as_leader(
+        &self,
+        request: &wire::ReadIndexRequest,
+    ) -> Result<Barrier, ReadError> {
         let leader = self
             .inner
             .raft
@@ -166,7 +191,10 @@ impl ReadRounds {
                 hint: leader.map(node_of),
             });
         }
-        self.join().await
+        match self.inner.confirm_by_request(request).await {
+            Some(barrier) => Ok(barrier),
+            None => self.join().await,
+        }
     }
 }
 
@@ -236,6 +264,25 @@ impl Inner {
         } else {
             round.await
         }
+    }
+
+    /// Returns the read index without a round, if a follower's request confirms this leader.
+    async fn confirm_by_request(&self, request: &wire::ReadIndexRequest) -> Option<Barrier> {
+        if self.replication.is_muted.load(Ordering::Relaxed) || FaultyLeases::are_planted() {
+            return None;
+        }
+        let leader_state = self.leader_state()?;
+        if !leader_state.is_confirmed_by(self.id, request) {
+            return None;
+        }
+        // This policy sends no message. Safety does not depend on its lease.
+        let read = self.raft.get_read_log_id(ReadPolicy::LeaseRead).await;
+        let (read, _applied) = read.ok()?;
+        // The term or the membership may have changed meanwhile.
+        (self.leader_state()? == leader_state).then(|| Barrier {
+            term: log_id_term(read.log_id()),
+            read_index: read.index(),
+        })
     }
 
     /// Retries until a majority has responded, as long as this node is the leader.
@@ -338,18 +385,57 @@ impl Inner {
         true
     }
 
-    /// A follower's round: asks the leader to run a round and return the read index.
+    /// A follower's round: asks the leader for the read index.
     async fn confirm_via_leader(&self, leader: NodeId) -> Result<Barrier, ReadError> {
         if self.replication.unreachable_leader.load(Ordering::Relaxed) == leader.0 {
             return Err(ReadError::NotLeader { hint: None });
         }
         let group = (&self.raft, &*self.calls, self.range);
-        let request = Body::ReadIndex(wire::ReadIndexRequest {});
+        let request = Body::ReadIndex(wire::ReadIndexRequest {
+            member: self.id,
+            voted_term: self.voted_term.load(Ordering::Acquire),
+        });
         let response = leader_calls::call_leader(group, leader, request, self.timeout()).await?;
         let wire::LogId {
             term,
             index: read_index,
         } = response.log_id.unwrap_or_default();
         Ok(Barrier { term, read_index })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_confirms_the_leader_only_if_the_two_are_a_majority() {
+        let cases: [(&[&[u64]], u64, bool); 7] = [
+            (&[&[1, 2, 3]], 2, true),
+            (&[&[1, 2, 3]], 1, false),
+            (&[&[1, 2, 3]], 4, false),
+            (&[&[1, 2, 3, 4]], 2, false),
+            (&[&[1, 2, 3, 4, 5]], 2, false),
+            (&[&[1, 2, 3], &[1, 2, 4]], 2, true),
+            (&[&[1, 2, 3], &[1, 2, 4]], 3, false),
+        ];
+        for (voters, member, expected) in cases {
+            let leader = LeaderState {
+                vote: Vote::new_committed(7, 1),
+                voters: voters
+                    .iter()
+                    .map(|set| set.iter().copied().collect())
+                    .collect(),
+            };
+            let request = wire::ReadIndexRequest {
+                member,
+                voted_term: 7,
+            };
+            assert_eq!(
+                leader.is_confirmed_by(1, &request),
+                expected,
+                "{voters:?}, {member}"
+            );
+        }
     }
 }

@@ -542,9 +542,14 @@ impl Inner {
                 }
                 None => failure("the gateway has not started yet"),
             },
-            Body::Relay(relay) => self.serve_relay(range, relay).await,
-            Body::Status(request) => Body::StatusResponse(Box::new(self.report(&request).await)),
-            Body::CatalogUpdate(update) => Body::CatalogUpdated(self.serve_update(update).await),
+            // Boxed, so that these rare requests do not enlarge the task of every forwarded one.
+            Body::Relay(relay) => Box::pin(self.serve_relay(range, relay)).await,
+            Body::Status(request) => {
+                Body::StatusResponse(Box::new(Box::pin(self.report(&request)).await))
+            }
+            Body::CatalogUpdate(update) => {
+                Body::CatalogUpdated(Box::pin(self.serve_update(update)).await)
+            }
             _ => failure("unexpected request type for a node"),
         }
     }
@@ -692,10 +697,10 @@ async fn serve(group: &Arc<Group>, body: Body) -> Body {
     match body {
         Body::Vote(request) => serve_vote(group, &request).await,
         Body::TransferLeader(request) => serve_transfer(group, &request).await,
-        Body::ReadIndex(_) => {
+        Body::ReadIndex(request) => {
             group.wake();
             group.replication.commit_demand.raise();
-            read_index_response(group, group.read_rounds.join_as_leader().await)
+            read_index_response(group, group.read_rounds.join_as_leader(&request).await)
         }
         Body::CloseAt(request) => {
             group.replication.commit_demand.raise();

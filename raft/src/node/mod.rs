@@ -65,7 +65,7 @@ use crate::group::lease_renewals::Renewals;
 use crate::group::lease_timer::LeaseTimer;
 use crate::group::load::Load;
 use crate::group::proposals::Proposals;
-use crate::group::read_index::ReadRounds;
+use crate::group::read_index::{Member, ReadRounds};
 use crate::group::read_lease::ReadLeaseState;
 use crate::group::rebalance_state::{
     IdleTracker, MergeState, MoveState, RequestOrigins, SizeEstimate, SplitState,
@@ -695,7 +695,10 @@ impl Inner {
             raft.clone(),
             calls,
             range,
-            id,
+            Member {
+                id,
+                voted_term: voted_term.clone(),
+            },
             pace.clone(),
             Arc::clone(&replication),
             self.clock.clone(),

@@ -27,7 +27,7 @@ const SLOW_SYNC: Duration = Duration::from_secs(3);
 const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 /// Puts a key on the leader. Returns the leader and the entry's log ID.
-async fn put_on_leader(world: &SharedWorld, name: &str) -> (usize, wire::LogId) {
+pub async fn put_on_leader(world: &SharedWorld, name: &str) -> (usize, wire::LogId) {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
         let leader = world.await_leader().await;
@@ -44,7 +44,13 @@ async fn put_on_leader(world: &SharedWorld, name: &str) -> (usize, wire::LogId) 
 }
 
 /// Delivers a message to a node as if another node had sent it.
-fn deliver(world: &SharedWorld, (from, to): (usize, usize), range: RangeId, id: u64, body: Body) {
+pub fn deliver(
+    world: &SharedWorld,
+    (from, to): (usize, usize),
+    range: RangeId,
+    id: u64,
+    body: Body,
+) {
     let response = matches!(body, Body::ReadIndexResponse(_) | Body::AppendResponse(_));
     let envelope = wire::Envelope {
         group: range.0,
@@ -65,7 +71,7 @@ fn vote(term: u64, leader: usize) -> Option<wire::Vote> {
     })
 }
 
-async fn wait_until(description: &str, predicate: impl AsyncFn() -> bool) {
+pub async fn wait_until(description: &str, predicate: impl AsyncFn() -> bool) {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     while !predicate().await {
         assert!(Instant::now() < deadline, "{description}");

@@ -15,6 +15,7 @@ mod clocks;
 mod corruption;
 mod etcd;
 mod exactly_once;
+mod follower_reads;
 mod guards;
 mod high_latency;
 mod history;
