@@ -35,6 +35,7 @@ mod unsupported;
 mod validate;
 mod watch;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -71,7 +72,7 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
 #[derive(Clone, Debug)]
 pub(crate) struct EtcdStore {
     gateway: Gateway,
-    keyspace: String,
+    keyspace: Arc<str>,
     /// The URL scheme of the members: `http` or `https`.
     scheme: &'static str,
     /// The author recorded for changes made through this handle.
@@ -125,7 +126,7 @@ impl EtcdStore {
     pub(crate) fn new(gateway: Gateway, keyspace: String, is_secure: bool) -> EtcdStore {
         EtcdStore {
             gateway,
-            keyspace,
+            keyspace: keyspace.into(),
             scheme: if is_secure { "https" } else { "http" },
             author: Author::NONE,
             principal: None,
@@ -207,7 +208,7 @@ impl EtcdStore {
     ) -> Result<ReplicaReply, Unserved> {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let sent = EtcdCall {
-            keyspace: self.keyspace.clone(),
+            keyspace: self.keyspace.to_string(),
             timeout_ms: u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX),
             call: Some(call.clone()),
         };

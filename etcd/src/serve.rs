@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::middleware::from_fn_with_state;
+use axum::Router;
 use axum::routing::get;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use quorate_gateway::Gateway;
 use quorate_gateway::access::middleware::AuthMiddleware;
+use quorate_gateway::request::handler::{Handler, Services};
 use quorate_gateway::server::grpc::{ServeError, serve_routes, watch_health};
 use quorate_gateway::server::secure::Listener;
 use quorate_gateway::server::unsent::count_unsent;
@@ -22,7 +23,6 @@ use quorate_proto::etcd::etcdserverpb::watch_server::WatchServer;
 use quorate_proto::etcd::v3electionpb::election_server::ElectionServer;
 use quorate_proto::etcd::v3lockpb::lock_server::LockServer;
 use quorate_types::limits::MESSAGE_MAX_BYTES;
-use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::{HealthReporter, health_reporter};
 
@@ -95,7 +95,8 @@ async fn serve(
         progress_interval: options.progress_interval.max(PROGRESS_INTERVAL_MIN),
     });
     let watch = watch.max_encoding_message_size(usize::MAX);
-    let routes = Routes::new(kv)
+    let services = Services::default()
+        .add_service(kv)
         .add_service(watch)
         .add_service(LeaseServer::new(LeaseService(store.clone())))
         .add_service(LockServer::new(LockService(store.clone())))
@@ -108,7 +109,7 @@ async fn serve(
         .add_service(health);
     let auth = AuthMiddleware {
         gateway: store.gateway.clone(),
-        etcd_keyspace: (&*store.keyspace).into(),
+        etcd_keyspace: store.keyspace.clone(),
         to_status: to_etcd_status,
     };
     let sources = Sources {
@@ -116,19 +117,19 @@ async fn serve(
         traffic: Arc::default(),
         node: options.metrics,
     };
-    let traffic_layer = from_fn_with_state(sources.traffic.clone(), traffic::count);
-    let routes = Routes::from(
-        auth.clone()
-            .wrap(routes)
-            .into_axum_router()
-            .layer(traffic_layer),
-    );
-    let json = JsonGateway::new(store, auth, routes.clone())?;
-    let router = routes.into_axum_router();
-    let router = router.route("/metrics", get(metrics::serve_metrics).with_state(sources));
-    let router = router.fallback(move |request| json.clone().serve(request));
-    let router = count_unsent(router, &admission);
-    serve_routes("etcd", router.into(), true, listener, stopped).await
+    let grpc = auth.clone().wrap(services.clone().into_handler());
+    let grpc = traffic::count(sources.traffic.clone(), grpc);
+    let json = JsonGateway::new(store, auth, grpc.clone())?;
+    let pages = Router::new()
+        .route("/metrics", get(metrics::serve_metrics).with_state(sources))
+        .fallback(move |request| json.clone().serve(request));
+    let pages = Handler::from_service(pages.with_state(()));
+    let handler = Handler::new(move |request| {
+        let is_grpc = services.contains(request.uri().path());
+        if is_grpc { &grpc } else { &pages }.run(request)
+    });
+    let handler = handler.map_response(count_unsent(&admission));
+    serve_routes("etcd", handler, true, listener, stopped).await
 }
 
 /// Keeps the gRPC health service up to date. As in etcd, it reports only the whole server (the empty service

@@ -7,12 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 
 use axum::body::{Body, Bytes, HttpBody};
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::HeaderMap;
-use axum::middleware::Next;
-use axum::response::Response;
 use http_body::Frame;
 use parking_lot::Mutex;
+use quorate_gateway::request::handler::{Handler, ResponseFuture};
 use quorate_proto::Rpc;
 use tonic::{Code, Status};
 
@@ -62,15 +61,14 @@ impl Drop for CallGuard {
     }
 }
 
-/// Middleware that counts a call and its request and response bytes.
-pub(super) async fn count(
-    State(traffic): State<Arc<Traffic>>,
-    call: Request,
-    next: Next,
-) -> Response {
+/// Wraps the services in a middleware that counts calls and their request and response bytes.
+pub(super) fn count(traffic: Arc<Traffic>, services: Handler) -> Handler {
+    Handler::new(move |call| count_call(traffic.clone(), call, &services))
+}
+
+fn count_call(traffic: Arc<Traffic>, call: Request, next: &Handler) -> ResponseFuture {
     let Some(rpc) = Rpc::of_path(call.uri().path()) else {
-        // As a layer of its own, this would cost every call a copy of the service stack.
-        return add_unimplemented_message(call, next).await;
+        return Box::pin(add_unimplemented_message(call, next.clone()));
     };
     traffic.calls.lock().entry(rpc.path()).or_default().started += 1;
     let mut guard = CallGuard {
@@ -79,15 +77,16 @@ pub(super) async fn count(
         code: Code::Cancelled,
     };
     let received = move |frame: &Frame<Bytes>| add(&traffic.received_bytes, frame);
-    let response = next
-        .run(call.map(|body| Body::new(InspectedBody(body, received))))
-        .await;
-    guard.record_status(response.headers());
-    let sent = move |frame: &Frame<Bytes>| match frame.trailers_ref() {
-        Some(trailers) => guard.record_status(trailers),
-        None => add(&guard.traffic.sent_bytes, frame),
-    };
-    response.map(|body| Body::new(InspectedBody(body, sent)))
+    let response = next.run(call.map(|body| Body::new(InspectedBody(body, received))));
+    Box::pin(async move {
+        let response = response.await;
+        guard.record_status(response.headers());
+        let sent = move |frame: &Frame<Bytes>| match frame.trailers_ref() {
+            Some(trailers) => guard.record_status(trailers),
+            None => add(&guard.traffic.sent_bytes, frame),
+        };
+        response.map(|body| Body::new(InspectedBody(body, sent)))
+    })
 }
 
 fn add(bytes: &AtomicU64, frame: &Frame<Bytes>) {

@@ -2,8 +2,8 @@
 //! for an unknown method has no message, so this module adds one.
 
 use axum::extract::Request;
-use axum::middleware::Next;
 use axum::response::Response;
+use quorate_gateway::request::handler::Handler;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
@@ -59,7 +59,7 @@ pub(super) fn unknown_method(path: &str) -> Status {
 }
 
 /// Middleware that adds a message to `UNIMPLEMENTED` responses that have none.
-pub(super) async fn add_unimplemented_message(request: Request, next: Next) -> Response {
+pub(super) async fn add_unimplemented_message(request: Request, next: Handler) -> Response {
     let uri = request.uri().clone();
     let response = next.run(request).await;
     let headers = response.headers();

@@ -2,6 +2,7 @@
 
 use futures::FutureExt;
 use quorate_gateway::access::middleware::AuthMiddleware;
+use quorate_gateway::request::handler::{Handler, Services};
 use quorate_gateway::server::grpc::{data_services, watch_health};
 use quorate_gateway::server::unsent::count_unsent;
 use quorate_gateway::{Gateway, KvService, LeaseService, ServeError, WatchService};
@@ -13,7 +14,6 @@ use quorate_proto::v1::lease_server::LeaseServer;
 use quorate_proto::v1::watch_server::WatchServer;
 use quorate_types::limits::MESSAGE_MAX_BYTES;
 use tonic::Status;
-use tonic::service::Routes;
 use tonic_health::server::{HealthReporter, health_reporter};
 
 use crate::admin::AdminService;
@@ -25,7 +25,7 @@ use crate::backup::BackupService;
 /// # Errors
 ///
 /// [`ServeError::Reflection`].
-pub fn routes(gateway: &Gateway) -> Result<Routes, ServeError> {
+pub fn routes(gateway: &Gateway) -> Result<Handler, ServeError> {
     let (reporter, health) = health_reporter();
     tokio::spawn(report_health(gateway.clone(), reporter));
     let reflection = || {
@@ -35,21 +35,21 @@ pub fn routes(gateway: &Gateway) -> Result<Routes, ServeError> {
             .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
     };
     let failed = |error| ServeError::Reflection(Box::new(error));
-    let routes = native_services(gateway)
+    let services = native_services(gateway)
         .add_service(health)
         .add_service(reflection().build_v1().map_err(failed)?)
         .add_service(reflection().build_v1alpha().map_err(failed)?);
-    let router = auth_layer(gateway).wrap(routes).into_axum_router();
-    Ok(count_unsent(router, gateway.admission()).into())
+    let handler = auth_layer(gateway).wrap(services.into_handler());
+    Ok(handler.map_response(count_unsent(gateway.admission())))
 }
 
 /// Quorate's own services with the auth middleware, for in-process callers that act on behalf of a user.
-pub(crate) fn guarded_services(gateway: &Gateway) -> Routes {
-    auth_layer(gateway).wrap(native_services(gateway)).prepare()
+pub(crate) fn guarded_services(gateway: &Gateway) -> Handler {
+    auth_layer(gateway).wrap(native_services(gateway).into_handler())
 }
 
 /// Quorate's own services without the auth middleware. A call must carry its `Principal`.
-pub(crate) fn native_services(gateway: &Gateway) -> Routes {
+pub(crate) fn native_services(gateway: &Gateway) -> Services {
     let admin = AdminServer::new(AdminService::new(gateway.clone()))
         .max_decoding_message_size(MESSAGE_MAX_BYTES)
         .max_encoding_message_size(MESSAGE_MAX_BYTES);

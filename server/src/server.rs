@@ -18,6 +18,7 @@ use quorate_cluster::transport::{GrpcTransport, PeerService, TransportOptions};
 use quorate_etcd::EtcdOptions;
 use quorate_eventual::{EventualError, EventualNode, EventualOptions};
 use quorate_gateway::access::middleware::audit_peer_refusals;
+use quorate_gateway::request::handler::Services;
 use quorate_gateway::{
     AuditPolicy, Gateway, GatewayOptions, Limits, Listener, PrometheusHandle, ServeError,
     start_eventual,
@@ -39,8 +40,8 @@ use crate::certificates;
 use crate::jwt_keys::{self, JwtSource};
 use crate::node_load;
 use crate::notify::{self, ServiceState};
-use crate::shutdown_signals::ShutdownSignals;
 use crate::start::start_gateway;
+use crate::shutdown_signals::ShutdownSignals;
 
 /// The target of this module's log events. Operators' log filters name it, so it must not change.
 const LOG_TARGET: &str = "quorate::server";
@@ -346,7 +347,9 @@ async fn serve(
     node.raft.set_load(move || *load.borrow());
     node.gateway.spawn_nodes_wanted_metric();
     let peers = PeerService::new(transport, node.raft.peer_handler(), peers_stopped);
-    let routes = audit_peer_refusals(&node.gateway, peers.add_to(crate::routes(&node.gateway)?));
+    let peers = Services::default().add_service(peers.into_server());
+    let routes = peers.with_fallback(crate::routes(&node.gateway)?);
+    let routes = audit_peer_refusals(&node.gateway, routes);
     let mut serving = tokio::spawn(quorate_gateway::serve_grpc(
         routes,
         grpc,

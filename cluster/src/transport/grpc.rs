@@ -17,7 +17,6 @@ use quorate_proto::internal::{Envelope, Frame};
 use quorate_tls::{Caller, Connector, Credentials, tls_error_message};
 use quorate_types::{NodeId, chain};
 use tokio::sync::{mpsc, watch};
-use tonic::service::Routes;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status, Streaming};
 
@@ -453,12 +452,11 @@ impl PeerService {
         }
     }
 
-    /// Adds the service to a node's gRPC routes.
-    pub fn add_to(self, routes: Routes) -> Routes {
-        let service = PeerServer::new(self)
+    /// Wraps the service for a node's gRPC port.
+    pub fn into_server(self) -> PeerServer<PeerService> {
+        PeerServer::new(self)
             .max_decoding_message_size(PEER_MESSAGE_MAX_BYTES)
-            .max_encoding_message_size(PEER_MESSAGE_MAX_BYTES);
-        routes.add_service(service)
+            .max_encoding_message_size(PEER_MESSAGE_MAX_BYTES)
     }
 
     /// Authorizes the dialling peer and returns its node ID.

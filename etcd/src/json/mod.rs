@@ -23,6 +23,7 @@ use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
 use quorate_gateway::access::middleware::AuthMiddleware;
 use quorate_gateway::access::{Principal, origin};
 use quorate_gateway::request::deadline;
+use quorate_gateway::request::handler::Handler;
 use quorate_gateway::server::grpc::ServeError;
 use quorate_proto::ETCD_DESCRIPTOR_SET;
 use quorate_tls::Caller;
@@ -31,7 +32,6 @@ use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 use tonic::client::Grpc;
 use tonic::metadata::{MetadataMap, MetadataValue};
-use tonic::service::Routes;
 use tonic::{Code, Status};
 
 use self::messages::{DynamicCodec, from_json, to_json};
@@ -53,7 +53,7 @@ const METADATA: [(&str, &str); 3] = [
 pub(super) struct JsonGateway {
     store: EtcdStore,
     auth: AuthMiddleware,
-    services: Routes,
+    services: Handler,
     pool: DescriptorPool,
 }
 
@@ -75,12 +75,12 @@ impl JsonGateway {
     pub(super) fn new(
         store: EtcdStore,
         auth: AuthMiddleware,
-        services: Routes,
+        services: Handler,
     ) -> Result<JsonGateway, ServeError> {
         Ok(JsonGateway {
             store,
             auth,
-            services: services.prepare(),
+            services,
             pool: DescriptorPool::decode(ETCD_DESCRIPTOR_SET)
                 .map_err(|error| ServeError::Descriptors(error.into()))?,
         })

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
 use axum::extract::Request;
-use axum::middleware::Next;
 use axum::response::Response;
 use http_body::Frame;
 use parking_lot::Mutex;
 use tokio::time::{Sleep, sleep, timeout};
 
 use crate::request::errors::GatewayError;
+use crate::request::handler::Handler;
 use crate::state::limits::InFlight;
 
 /// Maximum body size of an unauthenticated call, and maximum time to receive it.
@@ -71,7 +71,7 @@ pub(super) async fn serve_user(
     in_flight: InFlight,
     is_long_running: bool,
     call: Request,
-    next: Next,
+    next: &Handler,
 ) -> Response {
     let meter = in_flight.meter.clone();
     let charge = move |bytes| meter.charge(bytes).filter(|_| is_long_running);
@@ -100,7 +100,7 @@ pub(super) async fn serve_user(
 pub(super) async fn serve_unauthenticated(
     in_flight: Option<[InFlight; 2]>,
     call: Request,
-    next: Next,
+    next: &Handler,
 ) -> Result<Response, GatewayError> {
     let (parts, body) = call.into_parts();
     let call = Request::from_parts(parts, read_small_body(body).await?);

@@ -6,8 +6,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
-use axum::extract::{Request, State};
-use axum::middleware::{Next, from_fn_with_state};
+use axum::extract::Request;
 use axum::response::Response;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -18,7 +17,6 @@ use quorate_cluster::catalog::CatalogView;
 use quorate_proto::Rpc;
 use quorate_tls::Caller;
 use tokio::sync::watch;
-use tonic::service::Routes;
 use tonic::{Code, Status};
 
 use super::metered::{read_small_body, serve_unauthenticated, serve_user};
@@ -27,6 +25,7 @@ use super::stream_permissions::StreamPermissions;
 use super::{Principal, origin};
 use crate::gateway::{Gateway, WeakGateway};
 use crate::request::errors::GatewayError;
+use crate::request::handler::Handler;
 use crate::request::list_limit;
 
 /// How often a stream's token is checked for expiry while the catalog does not change.
@@ -46,10 +45,13 @@ pub struct AuthMiddleware {
 }
 
 impl AuthMiddleware {
-    /// Wraps the routes in this middleware.
-    pub fn wrap(self, routes: Routes) -> Routes {
-        let layer = from_fn_with_state(self, handle_call);
-        routes.into_axum_router().layer(layer).into()
+    /// Wraps the services in this middleware.
+    pub fn wrap(self, services: Handler) -> Handler {
+        let shared = Arc::new((self, services));
+        Handler::new(move |call| {
+            let shared = shared.clone();
+            Box::pin(async move { handle_call(&shared.0, call, &shared.1).await })
+        })
     }
 
     /// Performs the checks that do not need the request body.
@@ -75,9 +77,10 @@ impl AuthMiddleware {
         &self,
         principal: &Principal,
         (rpc, rule): (Option<Rpc>, Rule),
-        call: Request,
-        next: Next,
+        mut call: Request,
+        next: &Handler,
     ) -> Response {
+        call.extensions_mut().insert(principal.clone());
         let accounts = self.gateway.accounts();
         let result = async {
             if rule == Rule::Open {
@@ -144,7 +147,7 @@ impl AuthMiddleware {
 }
 
 /// Admits or refuses a call. A long-running call ends when the caller loses a permission that it needs.
-async fn handle_call(State(auth): State<AuthMiddleware>, call: Request, next: Next) -> Response {
+async fn handle_call(auth: &AuthMiddleware, call: Request, next: &Handler) -> Response {
     let path = call.uri().path();
     let rpc = Rpc::of_path(path);
     let Some(rule) = rpc.map(rule).or_else(|| standard_service_rule(path)) else {
@@ -163,7 +166,13 @@ async fn handle_call(State(auth): State<AuthMiddleware>, call: Request, next: Ne
                 Some(rpc) => call.map(|body| list_limit::limit_body(body, rpc, auth.to_status)),
                 None => call,
             };
-            authorize_and_run(auth, principal, (rpc, rule), call, next).await
+            if rpc.is_some_and(is_long_running) {
+                Box::pin(run_long_running(auth, principal, (rpc, rule), call, next)).await
+            } else if let Err(error) = auth.admit(&principal, rule) {
+                auth.refuse(&principal, error)
+            } else {
+                auth.forward(&principal, (rpc, rule), call, next).await
+            }
         }
     };
     audit.finish(code_in_headers(&response));
@@ -178,15 +187,15 @@ fn code_in_headers(response: &Response) -> Code {
 
 /// Audits the calls that the peer service refuses because the caller is not a node. That service is not
 /// behind the auth middleware.
-pub fn audit_peer_refusals(gateway: &Gateway, routes: Routes) -> Routes {
+pub fn audit_peer_refusals(gateway: &Gateway, services: Handler) -> Handler {
     if gateway.audit().is_none() {
-        return routes;
+        return services;
     }
-    let layer = from_fn_with_state(gateway.clone(), audit_peer_call);
-    routes.into_axum_router().layer(layer).into()
+    let gateway = gateway.clone();
+    Handler::new(move |call| Box::pin(audit_peer_call(gateway.clone(), call, services.clone())))
 }
 
-async fn audit_peer_call(State(gateway): State<Gateway>, call: Request, next: Next) -> Response {
+async fn audit_peer_call(gateway: Gateway, call: Request, next: Handler) -> Response {
     let caller = call.extensions().get::<Caller>();
     let is_client = caller.is_some_and(|caller| caller.is_secure && !caller.is_node());
     let path = call.uri().path();
@@ -200,27 +209,20 @@ async fn audit_peer_call(State(gateway): State<Gateway>, call: Request, next: Ne
     response
 }
 
-async fn authorize_and_run(
-    auth: AuthMiddleware,
+/// Authorizes and runs a call that ends early if the caller loses a permission.
+async fn run_long_running(
+    auth: &AuthMiddleware,
     mut principal: Principal,
     (rpc, rule): (Option<Rpc>, Rule),
-    mut call: Request,
-    next: Next,
+    call: Request,
+    next: &Handler,
 ) -> Response {
-    if !rpc.is_some_and(is_long_running) {
-        if let Err(error) = auth.admit(&principal, rule) {
-            return auth.refuse(&principal, error);
-        }
-        call.extensions_mut().insert(principal.clone());
-        return auth.forward(&principal, (rpc, rule), call, next).await;
-    }
     principal.stream_permissions = Some(StreamPermissions::default());
     // Subscribe before the first check, so that no catalog change is missed.
     let catalogs = auth.gateway.node().watch_catalog();
     if let Err(error) = auth.admit(&principal, rule) {
         return auth.refuse(&principal, error);
     }
-    call.extensions_mut().insert(principal.clone());
     let mut permission_lost =
         permission_lost(auth.gateway.downgrade(), principal.clone(), catalogs).boxed();
     tokio::select! {

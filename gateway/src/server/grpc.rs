@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use axum::middleware::map_response;
 use axum::response::Response as AxumResponse;
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
@@ -15,13 +14,13 @@ use quorate_proto::v1::watch_server::WatchServer;
 use quorate_tls::CoalescingStream;
 use quorate_types::limits::MESSAGE_MAX_BYTES;
 use thiserror::Error;
-use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::{Code, Status};
 
 use crate::access::service::AccessService;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
+use crate::request::handler::{Handler, Services};
 use crate::server::kv::KvService;
 use crate::server::lease::LeaseService;
 use crate::server::secure::Listener;
@@ -59,7 +58,7 @@ pub enum ServeError {
 }
 
 /// The `Kv`, `Watch`, `Lease` and `Access` services, without the auth middleware.
-pub fn data_services(gateway: &Gateway) -> Routes {
+pub fn data_services(gateway: &Gateway) -> Services {
     let kv = KvServer::new(KvService::new(gateway.clone()))
         .max_decoding_message_size(MESSAGE_MAX_BYTES)
         .max_encoding_message_size(MESSAGE_MAX_BYTES);
@@ -69,35 +68,35 @@ pub fn data_services(gateway: &Gateway) -> Routes {
     let lease = LeaseServer::new(LeaseService::new(gateway.clone()))
         .max_decoding_message_size(MESSAGE_MAX_BYTES)
         .max_encoding_message_size(MESSAGE_MAX_BYTES);
-    Routes::new(kv)
+    Services::default()
+        .add_service(kv)
         .add_service(watch)
         .add_service(lease)
         .add_service(AccessServer::new(AccessService(gateway.clone())))
 }
 
-/// Serves routes on a listener until `stopped`, then waits for the calls in flight.
+/// Serves calls on a listener until `stopped`, then waits for the calls in flight.
 ///
 /// # Errors
 ///
 /// [`ServeError::Transport`].
 pub fn serve_grpc(
-    routes: Routes,
+    handler: Handler,
     listener: Listener,
     stopped: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, Result<(), ServeError>> {
-    let router = routes.into_axum_router();
-    let routes = Routes::from(router.layer(map_response(add_size_error_details)));
-    serve_routes("grpc", routes, false, listener, stopped)
+    let handler = handler.map_response(add_size_error_details);
+    serve_routes("grpc", handler, false, listener, stopped)
 }
 
-/// Serves routes unchanged over HTTP/2, and also over HTTP/1.1 if `accepts_http1` is set.
+/// Serves a handler unchanged over HTTP/2, and also over HTTP/1.1 if `accepts_http1` is set.
 ///
 /// # Errors
 ///
 /// [`ServeError::Transport`].
 pub fn serve_routes(
     port: &'static str,
-    routes: Routes,
+    handler: Handler,
     accepts_http1: bool,
     listener: Listener,
     stopped: BoxFuture<'static, ()>,
@@ -113,8 +112,7 @@ pub fn serve_routes(
             .http2_max_header_list_size(HEADERS_MAX_BYTES)
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-            .add_routes(routes)
-            .serve_with_incoming_shutdown(incoming, stopped)
+            .serve_with_incoming_shutdown(handler, incoming, stopped)
             .await?;
         Ok(())
     })
@@ -122,7 +120,7 @@ pub fn serve_routes(
 
 /// Adds error details to the codec's rejection of an oversized message. The gateway's own errors already have
 /// details, and are left unchanged.
-async fn add_size_error_details(response: AxumResponse) -> AxumResponse {
+fn add_size_error_details(response: AxumResponse) -> AxumResponse {
     let status = response.headers().get(Status::GRPC_STATUS);
     if status.is_none_or(|code| Code::from_bytes(code.as_bytes()) != Code::OutOfRange) {
         return response;

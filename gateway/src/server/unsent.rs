@@ -6,9 +6,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use axum::Router;
 use axum::body::{Body, Bytes, HttpBody};
-use axum::middleware::map_response;
 use axum::response::Response;
 use http_body::{Frame, SizeHint};
 
@@ -18,13 +16,13 @@ use crate::request::response::with_guard;
 /// Smaller frames are not counted, so that watches that are not read do not block reads.
 const COUNTED_MIN_BYTES: usize = 256 << 10;
 
-/// Makes the responses of all routes so far count against `admission`.
-pub fn count_unsent(router: Router, admission: &Admission) -> Router {
+/// Returns a function that makes a response count against `admission`.
+pub fn count_unsent(admission: &Admission) -> impl Fn(Response) -> Response + Clone + use<> {
     let admission = admission.clone();
-    router.layer(map_response(move |response: Response| {
+    move |response| {
         let admission = admission.clone();
-        std::future::ready(response.map(|body| Body::new(CountedBody { body, admission })))
-    }))
+        response.map(|body| Body::new(CountedBody { body, admission }))
+    }
 }
 
 struct CountedBody {

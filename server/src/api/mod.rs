@@ -55,7 +55,10 @@ pub(crate) fn router(gateway: Gateway) -> Router {
         .method_not_allowed_fallback(wrong_method)
         .with_state(gateway.clone())
         .layer(map_response(response::add_security_headers));
-    count_unsent(routes, gateway.admission())
+    let count = count_unsent(gateway.admission());
+    routes.layer(map_response(move |response| {
+        std::future::ready(count(response))
+    }))
 }
 
 async fn describe() -> impl IntoResponse {

@@ -16,6 +16,7 @@ use quorate_gateway::Gateway;
 use quorate_gateway::access::Principal;
 use quorate_gateway::request::consistency::ladder_to_wire;
 use quorate_gateway::request::context::Context;
+use quorate_gateway::request::handler::Handler;
 use quorate_proto::v1;
 use quorate_tls::Caller;
 use quorate_types::{Effect, Ladder, Mode};
@@ -23,7 +24,6 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::service::Routes;
 use tonic::{Code, Status};
 
 use super::query::Query;
@@ -55,7 +55,7 @@ struct Credentials {
 
 /// Calls the node's services in process, passing the browser's credentials to the auth middleware.
 #[derive(Debug)]
-struct AuthenticatedServices(Routes, Credentials);
+struct AuthenticatedServices(Handler, Credentials);
 
 impl InProcess for AuthenticatedServices {
     fn call(&self, mut call: Request<Body>) -> BoxFuture<'static, Response<Body>> {

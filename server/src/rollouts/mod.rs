@@ -13,13 +13,13 @@ use futures::future::BoxFuture;
 use quorate_client::config::RolloutDriver;
 use quorate_client::{Client, ClientError, ClientOptions, InProcess};
 use quorate_gateway::access::Principal;
+use quorate_gateway::request::handler::Handler;
 use quorate_gateway::{Gateway, WeakGateway};
 use quorate_proto::v1::link::Kind;
 use quorate_types::chain;
 use tokio::task::{AbortHandle, JoinSet};
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::service::Routes;
 
 use self::discovery::{Discovery, StagedPrefix};
 use crate::grpc::native_services;
@@ -70,7 +70,7 @@ async fn drive(gateway: Gateway, staged: StagedPrefix) {
         prefix,
         range,
     } = staged;
-    let (routes, name) = (native_services(&gateway).prepare(), keyspace.clone());
+    let (routes, name) = (native_services(&gateway).into_handler(), keyspace.clone());
     let connect = move |principal| local_client(routes.clone(), &name, principal);
     let Ok(Ok(config)) = connect(Principal::PROCESS).map(|client| client.config(prefix.as_str()))
     else {
@@ -114,7 +114,7 @@ async fn drive(gateway: Gateway, staged: StagedPrefix) {
 }
 
 fn local_client(
-    routes: Routes,
+    routes: Handler,
     keyspace: &str,
     principal: Principal,
 ) -> Result<Client, ClientError> {
@@ -129,7 +129,7 @@ fn local_client(
 /// Calls this node's services as a principal. The services authorize each request for keys.
 #[derive(Debug)]
 struct LocalServices {
-    routes: Routes,
+    routes: Handler,
     principal: Principal,
 }
 

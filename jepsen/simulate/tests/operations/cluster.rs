@@ -120,7 +120,7 @@ impl Cluster {
             let process = settings.start(at, node.incarnation, disk, clock, peers, alive.clone());
             let process = Box::pin(process).await?;
             let routes = quorate_server::routes(&process.gateway).or_violation("serve gRPC")?;
-            self.network.listen(address, routes.prepare(), alive);
+            self.network.listen(address, routes, alive);
             node.process = Some((process, sender));
         }
         let admin = self.client("default").admin();

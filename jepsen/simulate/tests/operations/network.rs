@@ -11,6 +11,7 @@ use http_body_util::{BodyStream, StreamBody};
 use parking_lot::Mutex;
 use quorate_client::{InProcess, Simulation};
 use quorate_cluster::environment::{Clock, SimulatedClock};
+use quorate_gateway::request::handler::Handler;
 use quorate_simulate::EPOCH;
 use quorate_storage::disk::sim::SeededRng;
 use quorate_types::Timestamp;
@@ -20,7 +21,6 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
-use tonic::service::Routes;
 
 /// An address with this prefix reaches the node from the other cluster.
 pub const WAN_PREFIX: &str = "wan.";
@@ -34,7 +34,7 @@ struct State {
     clock: SimulatedClock,
     rng: Mutex<SeededRng>,
     /// The services of each running node, and a channel that closes when its process ends.
-    listeners: Mutex<BTreeMap<String, (Routes, watch::Receiver<()>)>>,
+    listeners: Mutex<BTreeMap<String, (Handler, watch::Receiver<()>)>>,
     /// The number of active partitions between the clusters.
     partitions: watch::Sender<u32>,
     /// The number of calls between the clusters that have been executed.
@@ -56,7 +56,7 @@ impl Network {
         self.0.clock.clone()
     }
 
-    pub fn listen(&self, address: String, routes: Routes, alive: watch::Receiver<()>) {
+    pub fn listen(&self, address: String, routes: Handler, alive: watch::Receiver<()>) {
         self.0.listeners.lock().insert(address, (routes, alive));
     }
 
