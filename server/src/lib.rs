@@ -27,10 +27,11 @@ mod page_rules;
 mod rollouts;
 pub mod secret_keys;
 pub mod server;
-mod shutdown_signals;
 mod start;
+mod stop_signals;
 
 pub use grpc::routes;
 pub use http::{router, serve_http};
 pub use page_rules::http_paths;
 pub use start::start_gateway;
+pub use stop_signals::StopSignals;

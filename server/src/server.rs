@@ -41,7 +41,7 @@ use crate::jwt_keys::{self, JwtSource};
 use crate::node_load;
 use crate::notify::{self, ServiceState};
 use crate::start::start_gateway;
-use crate::shutdown_signals::ShutdownSignals;
+use crate::stop_signals::StopSignals;
 
 /// The target of this module's log events. Operators' log filters name it, so it must not change.
 const LOG_TARGET: &str = "quorate::server";
@@ -292,7 +292,7 @@ fn set_aside(dir: &Path) -> Result<(), ServerError> {
 async fn serve(
     options: &ServerOptions,
     recorder: &mut Option<PrometheusHandle>,
-    signals: &mut Option<ShutdownSignals>,
+    signals: &mut Option<StopSignals>,
 ) -> Result<ExitReason, ServerError> {
     let credentials = match &options.certs_dir {
         Some(dir) => Some(Credentials::open(dir, CertificateOwner::Node)?),
@@ -331,7 +331,7 @@ async fn serve(
     // served a request must shut down cleanly.
     let signals = match signals {
         Some(signals) => signals,
-        None => signals.insert(ShutdownSignals::install().map_err(ServerError::Signals)?),
+        None => signals.insert(StopSignals::install().map_err(ServerError::Signals)?),
     };
     let (stop, stopped) = watch::channel(false);
     let (stop_peers, peers_stopped) = watch::channel(false);

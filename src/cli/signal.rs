@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::io;
 use std::task::Poll;
 
+use quorate_server::StopSignals;
 use rustix::process::Signal as Number;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -20,27 +21,9 @@ const FORWARDED: [Number; 6] = [
     Number::USR2,
 ];
 
-/// Listens for stop signals. Once it is created, they no longer terminate the process.
-pub(super) struct StopSignals {
-    interrupt: Signal,
-    terminate: Signal,
-}
-
-impl StopSignals {
-    pub(super) fn listen() -> Result<Self, CliError> {
-        Ok(Self {
-            interrupt: listen(Number::INT).map_err(listen_error)?,
-            terminate: listen(Number::TERM).map_err(listen_error)?,
-        })
-    }
-
-    /// Waits for the next signal.
-    pub(super) async fn next(&mut self) {
-        tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-        }
-    }
+/// Listens for stop signals. From now on, they no longer terminate the process.
+pub(super) fn stop_signals() -> Result<StopSignals, CliError> {
+    StopSignals::install().map_err(listen_error)
 }
 
 /// Listens for signals to forward to a child program. Once it is created, they no longer terminate the

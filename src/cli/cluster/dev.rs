@@ -10,7 +10,7 @@ use tokio::sync::Mutex;
 use crate::cli::error::CliError;
 use crate::cli::global::ENDPOINT_DEFAULT;
 use crate::cli::saved_context::SavedContexts;
-use crate::cli::signal::StopSignals;
+use crate::cli::signal::stop_signals;
 use crate::dev::{self, Console, DEV_USER, DevOptions, Topology, quoted};
 
 /// The default port of etcd clients.
@@ -48,7 +48,7 @@ pub(in crate::cli) struct DevArgs {
 
 pub(in crate::cli) async fn run(args: DevArgs) -> Result<(), CliError> {
     // Shared between the waits for the first and the second signal.
-    let signals = Arc::new(Mutex::new(StopSignals::listen()?));
+    let signals = Arc::new(Mutex::new(stop_signals()?));
     let options = DevOptions {
         nodes: args.nodes,
         dir: args.dir,

@@ -13,7 +13,7 @@ use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
 use crate::cli::output::Output;
-use crate::cli::signal::StopSignals;
+use crate::cli::signal::stop_signals;
 use crate::value_json::put_bytes;
 
 #[derive(Debug, Subcommand)]
@@ -156,7 +156,7 @@ async fn keep_alive(
     client: &Client,
     output: &mut Output,
 ) -> Result<(), CliError> {
-    let mut stop = StopSignals::listen()?;
+    let mut stop = stop_signals()?;
     let requested_at = Instant::now();
     let ttl = renew(client, args.id).await?;
     print_renewed(output, args.id, ttl)?;

@@ -25,7 +25,7 @@ use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::table;
 use crate::cli::output::terminal::write_stderr;
-use crate::cli::signal::StopSignals;
+use crate::cli::signal::stop_signals;
 
 /// Interval between redraws of a progress bar.
 pub(in crate::cli) const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
@@ -152,7 +152,7 @@ pub(in crate::cli) async fn import(args: ImportArgs, session: Session) -> Result
             decimal_separator: args.decimal_separator.and_then(|it| it.chars().next()),
         },
     };
-    let mut signals = StopSignals::listen()?;
+    let mut signals = stop_signals()?;
     let total = std::io::stderr()
         .is_terminal()
         .then(|| transfer::count_items(&options))
@@ -260,7 +260,7 @@ pub(in crate::cli) async fn export(args: ExportArgs, session: Session) -> Result
     // If the keyspace does not exist, the scan reports it.
     let keyspace = keyspace_options(&client).await?.unwrap_or_default();
     check_export_format(&client, &keyspace, &args.to)?;
-    let mut signals = StopSignals::listen()?;
+    let mut signals = stop_signals()?;
     let target = Target::create(&args.to, &prefix)?;
     let mut progress = Progress::show(None);
     let exporting = transfer::export_keyspace(&client, &keyspace, options, target, &mut progress);

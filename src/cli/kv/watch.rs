@@ -12,7 +12,7 @@ use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::Output;
 use crate::cli::output::json;
-use crate::cli::signal::StopSignals;
+use crate::cli::signal::stop_signals;
 use crate::value_json::put_typed;
 
 #[derive(Args, Debug)]
@@ -80,7 +80,7 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 pub(in crate::cli) async fn run(args: WatchArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     // From here on, Ctrl-C stops the watch and the command exits successfully.
-    let mut signals = StopSignals::listen()?;
+    let mut signals = stop_signals()?;
     let bytes = |text: &Option<OsString>| text.as_deref().map(input::argument).unwrap_or_default();
     let options = WatchOptions {
         key: bytes(&args.key),

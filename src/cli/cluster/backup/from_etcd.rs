@@ -15,7 +15,7 @@ use crate::cli::access::password;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
 use crate::cli::input;
-use crate::cli::signal::StopSignals;
+use crate::cli::signal::stop_signals;
 
 const PEM_MAX_BYTES: u64 = 1 << 20;
 
@@ -69,7 +69,7 @@ impl EtcdArgs {
 
 /// Waits for the signal to switch over. Before this is called, a signal aborts the import as usual.
 async fn wait_for_switch_signal(meter: &ProgressMeter) {
-    let Ok(mut signals) = StopSignals::listen() else {
+    let Ok(mut signals) = stop_signals() else {
         return std::future::pending().await;
     };
     meter.on_message(

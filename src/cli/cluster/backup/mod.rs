@@ -20,7 +20,7 @@ use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
 use crate::cli::output::Output;
-use crate::cli::signal::StopSignals;
+use crate::cli::signal::stop_signals;
 
 pub(in crate::cli) async fn run(command: BackupCommand, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
@@ -51,7 +51,7 @@ pub(in crate::cli) async fn run(command: BackupCommand, session: Session) -> Res
         } => {
             let (archive, meter) = (save.place.open(true)?, ProgressMeter::show("saving", None));
             let saver = save.saver(admin, &archive, full_every, &meter)?;
-            let mut signals = StopSignals::listen()?;
+            let mut signals = stop_signals()?;
             tokio::select! {
                 result = saver.follow(every) => match result? {},
                 () = signals.next() => {}

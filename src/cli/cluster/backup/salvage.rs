@@ -18,7 +18,7 @@ use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::output::Output;
 use crate::cli::output::table::table;
-use crate::cli::signal::StopSignals;
+use crate::cli::signal::stop_signals;
 use crate::dev::{DEV_NODES_MAX, Topology};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -87,7 +87,7 @@ pub(in crate::cli) async fn run(args: SalvageArgs, mut output: Output) -> Result
     );
     let mut topology = Topology::plan(nodes, 0, 0, &[], work.path())?;
     topology.nodes.iter_mut().for_each(|node| node.etcd = None);
-    let mut signals = StopSignals::listen()?;
+    let mut signals = stop_signals()?;
     let children = start(&topology, &cluster, work.path()).map_err(write_error)?;
     let filled = tokio::select! {
         filled = async { Ok(salvage.load(&wait_until_ready(&topology, work.path()).await?, &meter).await?) } => filled,

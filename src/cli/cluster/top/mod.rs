@@ -22,7 +22,7 @@ use crate::cli::error::CliError;
 use crate::cli::global::Session;
 use crate::cli::output::Output;
 use crate::cli::output::table::{bytes, table};
-use crate::cli::signal::StopSignals;
+use crate::cli::signal::stop_signals;
 use keys::{Key, Keyboard};
 use sample::{Rates, Sample};
 
@@ -313,7 +313,7 @@ async fn run_interactive(
     nodes: &mut NodePoller,
     output: &mut Output,
 ) -> Result<(), CliError> {
-    let mut stop = StopSignals::listen()?;
+    let mut stop = stop_signals()?;
     let mut keys = Keyboard::listen();
     let mut order = Order::from_args(args);
     let mut ticker = tokio::time::interval(args.interval);

@@ -25,7 +25,7 @@ use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::json;
 use crate::cli::output::{Output, write_file};
-use crate::cli::signal::StopSignals;
+use crate::cli::signal::stop_signals;
 
 /// A batch is delivered once it reaches this size, or at the interval below.
 const BATCH_BYTES: usize = 512 << 10;
@@ -140,7 +140,7 @@ impl Sink {
 }
 
 pub(in crate::cli) async fn run(args: FeedArgs, session: Session) -> Result<(), CliError> {
-    let mut signals = StopSignals::listen()?;
+    let mut signals = stop_signals()?;
     tokio::select! {
         failed = feed(args, session) => failed,
         () = signals.next() => Ok(()),

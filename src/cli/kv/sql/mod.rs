@@ -19,7 +19,7 @@ use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::input;
 use crate::cli::output::{Format, Output};
-use crate::cli::signal::StopSignals;
+use crate::cli::signal::stop_signals;
 
 /// Maximum size of a SQL script.
 const SCRIPT_MAX_BYTES: u64 = 16 << 20;
@@ -141,7 +141,7 @@ async fn serve(
             "the password must be in the first line of the file",
         ));
     }
-    let mut stop = StopSignals::listen()?;
+    let mut stop = stop_signals()?;
     let listener = listen(address, args.insecure).await.map_err(|error| match error {
         ServerError::Exposed { .. } => CliError::usage(
             format!("{address} is outside loopback, and this port has no TLS"),

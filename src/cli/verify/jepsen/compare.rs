@@ -16,7 +16,7 @@ use quorate_types::parse_duration;
 use crate::cli::error::CliError;
 use crate::cli::output::Output;
 use crate::cli::output::table::table;
-use crate::cli::signal::StopSignals;
+use crate::cli::signal::stop_signals;
 
 use super::atlas::{self, AtlasArgs};
 use super::matrix::exit_for;
@@ -158,7 +158,7 @@ fn duration(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) async fn run(args: CompareArgs, mut output: Output) -> Result<(), CliError> {
-    let mut signals = StopSignals::listen()?;
+    let mut signals = stop_signals()?;
     if args.regions {
         return run_regions(options(args)?, signals.next(), output).await;
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use quorate_lab::{Cell, LabError, Matrix, Outcome, Plan, PlanOptions, Results, matrix};
+use quorate_server::StopSignals;
 use quorate_types::chain;
 use serde_json::json;
 use tokio::sync::watch;
@@ -14,7 +15,6 @@ use crate::cli::exit::Exit;
 use crate::cli::input;
 use crate::cli::output::Output;
 use crate::cli::output::table::table;
-use crate::cli::signal::StopSignals;
 
 use super::run::lab_error;
 

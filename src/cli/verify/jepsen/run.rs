@@ -14,7 +14,7 @@ use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::input;
 use crate::cli::output::Output;
-use crate::cli::signal::StopSignals;
+use crate::cli::signal::stop_signals;
 
 use super::matrix;
 
@@ -198,7 +198,7 @@ fn requested_matrix(args: &RunArgs) -> Result<Option<Matrix>, CliError> {
 }
 
 pub(super) async fn run(args: RunArgs, mut output: Output) -> Result<(), CliError> {
-    let mut signals = StopSignals::listen()?;
+    let mut signals = stop_signals()?;
     if let Some(matrix) = requested_matrix(&args)? {
         let matrix_options = matrix::MatrixOptions {
             time: args.time,

@@ -1,4 +1,4 @@
-//! The requests that shut a node down: SIGTERM, SIGINT, and the end of standard input.
+//! The requests that stop a node or a long-running command: SIGTERM, SIGINT, and the end of standard input.
 
 use std::io;
 
@@ -6,25 +6,37 @@ use tokio::io::AsyncReadExt;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// The handlers of SIGTERM and SIGINT. They record a signal even while nothing waits for one.
-pub(crate) struct ShutdownSignals {
+#[derive(Debug)]
+pub struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
 }
 
-impl ShutdownSignals {
+impl StopSignals {
     /// Replaces the default action, which kills the process.
-    pub(crate) fn install() -> io::Result<Self> {
+    ///
+    /// # Errors
+    ///
+    /// The operating system refused to install a handler.
+    pub fn install() -> io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
         })
     }
 
-    /// Waits for a signal or, if `stdin_watch` is set, for the end of standard input.
-    pub(crate) async fn wait(&mut self, stdin_watch: bool) {
+    /// Waits for the next signal.
+    pub async fn next(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
+        }
+    }
+
+    /// Waits for a signal or, if `stdin_watch` is set, for the end of standard input.
+    pub(crate) async fn wait(&mut self, stdin_watch: bool) {
+        tokio::select! {
+            () = self.next() => {}
             () = wait_for_stdin_eof(), if stdin_watch => {}
         }
     }
