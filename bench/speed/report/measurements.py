@@ -154,7 +154,8 @@ def etcd_itself(server: str, settings: Settings) -> Figures:
 
 def _etcd_benchmark(endpoints: Sequence[str], settings: Settings) -> Figures:
     etcd.prepare(endpoints)
-    workloads = {"empty": etcd.EMPTY_READS, "puts": etcd.PUTS, "reads": etcd.READS}
+    # Puts run last, because their flush would slow down the next workload.
+    workloads = {"empty": etcd.EMPTY_READS, "reads": etcd.READS, "puts": etcd.PUTS}
     return {name: _etcd_rate(endpoints, workload, settings) for name, workload in workloads.items()}
 
 
