@@ -116,9 +116,12 @@ pub struct Report {
 impl Report {
     /// Converts the report to JSON. Callers add the details of the setup.
     pub fn json(&self) -> Value {
+        let messages = self.messages.iter();
+        let messages = messages.map(|(message, count)| json!({"message": message, "count": count}));
         json!({
             "ops": self.ops,
             "errors": self.errors,
+            "error_messages": Value::from_iter(messages),
             "ops_per_s": rounded(self.ops_per_second),
             "elapsed_s": rounded(self.elapsed.as_secs_f64()),
             "latency_us": {
@@ -157,6 +160,10 @@ mod tests {
         let json = report.json();
         assert_eq!(json["ops"], 1000);
         assert_eq!(json["errors"], 2);
+        assert_eq!(
+            json["error_messages"],
+            json!([{"message": "no", "count": 2}])
+        );
         assert_eq!(json["ops_per_s"], 500.0);
         assert_eq!(json["latency_us"]["p50"], 500);
         assert_eq!(json["latency_us"]["p99"], 990);

@@ -3,6 +3,7 @@
 import json
 import math
 import statistics
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -49,6 +50,8 @@ class Load:
         report = json.loads(cluster.run("bench", *arguments, keyspace=self.keyspace))
         # The CPU time includes the warm-up, and the request count does not, so compare their rates.
         cores = (cluster.cpu_seconds() - cpu_before) / (time.monotonic() - began)
+        for error in report.get("error_messages", []):
+            print(f"    {error['count']} failed: {error['message']}", file=sys.stderr)
         return Result(
             requests=report["ops"],
             errors=report["errors"],
