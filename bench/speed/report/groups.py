@@ -45,8 +45,10 @@ GROUPS = {
             Row("puts/s, one range", "ordered"),
             Row("puts/s, `hash(16)`", "hash(16)"),
             Row("… relative to one range", "hash(16)", per="ordered", at_least=0.85),
+            Row("… with 512 in flight, relative to one range with 256", "hash(16), doubled", per="ordered"),
             Row("puts/s, `hash(256)`", "hash(256)"),
             Row("… relative to one range", "hash(256)", per="ordered", at_least=0.4),
+            Row("… with 512 in flight, relative to one range with 256", "hash(256), doubled", per="ordered"),
         ],
     ),
     "writes": Group(

@@ -72,9 +72,14 @@ def many_ranges(server: str, settings: Settings) -> Figures:
             cluster.create("ranges", "--partitioning", partitioning, "--split", "by-hand")
             # Let the new ranges settle after their elections.
             time.sleep(settings.seconds / 2)
-            result = Load(settings.seconds, keyspace="ranges").run(cluster)
-        figures[partitioning] = result.per_second
-        figures["errors"] += result.errors
+            load = Load(settings.seconds, keyspace="ranges")
+            results = {partitioning: load.run(cluster)}
+            if partitioning != "ordered":
+                # Twice the requests form larger batches, as a better batching policy would.
+                results[f"{partitioning}, doubled"] = replace(load, depth=2 * load.depth).run(cluster)
+        for name, result in results.items():
+            figures[name] = result.per_second
+            figures["errors"] += result.errors
     return figures
 
 
