@@ -4,19 +4,29 @@
 //! it before taking the next frame. A response and its trailing status would therefore take two
 //! system calls and two packets, and wake the client twice. A request would take three, because its
 //! headers go first, and the node would send an extra packet just to acknowledge them.
+//!
+//! Go's gRPC client sends a PING after nearly every response, to estimate the bandwidth. Its acknowledgement
+//! waits briefly for the next response, which saves a packet and makes the client ping less often.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Sleep;
 use tonic::transport::server::Connected;
 use tower_service::Service;
 
 /// Maximum bytes to buffer. Larger writes are not worth copying.
 const BUFFER_MAX_BYTES: usize = 8 << 10;
+/// Maximum time that a PING acknowledgement waits for another write.
+const PING_ACK_DELAY: Duration = Duration::from_millis(5);
+/// The frame header of a PING acknowledgement, and the size of the whole frame (RFC 9113, section 6.7).
+const PING_ACK_HEADER: [u8; 9] = [0, 0, 8, 6, 1, 0, 0, 0, 0];
+const PING_BYTES: usize = 17;
 
 /// A connection that buffers a small write across one flush, to coalesce it with the next write.
 ///
@@ -30,6 +40,8 @@ pub struct CoalescingStream<T> {
     expects_more: bool,
     /// A vectored write with fewer slices than this is known to end its message.
     slices_min: usize,
+    /// Set while the buffer holds only a PING acknowledgement. Flushes do not send it until this timer fires.
+    ping_ack_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<T> CoalescingStream<T> {
@@ -49,6 +61,7 @@ impl<T> CoalescingStream<T> {
             buffered: Vec::new(),
             expects_more: false,
             slices_min,
+            ping_ack_timer: None,
         }
     }
 }
@@ -66,6 +79,11 @@ impl<T: AsyncWrite + Unpin> CoalescingStream<T> {
     }
 }
 
+/// Whether the bytes look like a PING acknowledgement. Other data that does is merely delayed.
+fn is_ping_ack(bytes: &[u8]) -> bool {
+    bytes.len() == PING_BYTES && bytes.starts_with(&PING_ACK_HEADER)
+}
+
 impl<T: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<T> {
     fn poll_write(
         self: Pin<&mut Self>,
@@ -81,6 +99,12 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<T> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let bytes: usize = slices.iter().map(|slice| slice.len()).sum();
+        if self.buffered.is_empty() && bytes == PING_BYTES && is_ping_ack(&slices[0]) {
+            self.buffered.extend_from_slice(&slices[0]);
+            self.ping_ack_timer = Some(Box::pin(tokio::time::sleep(PING_ACK_DELAY)));
+            return Poll::Ready(Ok(bytes));
+        }
+        self.ping_ack_timer = None;
         let fits = self.buffered.len() + bytes <= BUFFER_MAX_BYTES;
         self.expects_more = fits && slices.len() >= self.slices_min;
         if self.expects_more || fits && !self.buffered.is_empty() {
@@ -104,7 +128,11 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<T> {
             cx.waker().wake_by_ref();
             return Poll::Ready(Ok(()));
         }
-        ready!(self.poll_send_buffered(cx))?;
+        let timer = self.ping_ack_timer.as_mut();
+        if timer.is_none_or(|timer| timer.as_mut().poll(cx).is_ready()) {
+            self.ping_ack_timer = None;
+            ready!(self.poll_send_buffered(cx))?;
+        }
         Pin::new(&mut self.connection).poll_flush(cx)
     }
 
@@ -212,6 +240,32 @@ mod tests {
         let read = tokio::time::timeout(Duration::from_secs(1), far.read_exact(&mut got));
         read.await.unwrap().unwrap();
         assert_eq!(&got, b"head event");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ping_ack_waits_briefly_for_the_next_write() {
+        let ack = [&PING_ACK_HEADER[..], b"8 bytes."].concat();
+        let mut sending = CoalescingStream::for_server(Vec::new());
+        sending.write_all(&ack).await.unwrap();
+        sending.flush().await.unwrap();
+        sending.flush().await.unwrap();
+        assert_eq!(sending.connection, b"");
+        sending.write_all(b"response").await.unwrap();
+        sending.flush().await.unwrap();
+        assert_eq!(sending.connection, [&ack[..], b"response"].concat());
+
+        // Without another write, the timer wakes the connection's task.
+        let (near, mut far) = duplex(64);
+        let mut sending = CoalescingStream::for_server(near);
+        sending.write_all(&ack).await.unwrap();
+        tokio::spawn(poll_fn(move |cx| {
+            assert!(Pin::new(&mut sending).poll_flush(cx).is_ready());
+            Poll::<()>::Pending
+        }));
+        let mut got = [0; PING_BYTES];
+        let read = tokio::time::timeout(2 * PING_ACK_DELAY, far.read_exact(&mut got));
+        read.await.unwrap().unwrap();
+        assert_eq!(got[..], ack);
     }
 
     #[tokio::test]
