@@ -317,6 +317,23 @@ fn one_sync_serves_all_that_is_queued() {
     });
 }
 
+/// The kernel would have to read a page that is written only in part.
+#[test]
+fn a_commit_writes_to_the_end_of_its_page() {
+    simulate(async {
+        let disk = SimDisk::new();
+        let log = open(&disk, LogOptions::small(1 << 20)).unwrap();
+        let written = || disk.counts().bytes_written - disk.counts().bytes_filled;
+        let (before, logged_before) = (written(), log.stats().bytes_written);
+        append(&log.group(1), vec![entry(1, 1, vec![1; 100])])
+            .await
+            .unwrap();
+        let logged = log.stats().bytes_written - logged_before;
+        let padding = written() - before - logged;
+        assert!(logged < 1000 && (1..4096).contains(&padding), "{padding}");
+    });
+}
+
 #[test]
 fn lazy_write_is_deferred_for_a_bounded_time() {
     simulate(async {
