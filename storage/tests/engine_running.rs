@@ -110,6 +110,35 @@ async fn memory_pressure_flushes_the_largest_ranges() {
     assert!(opened.engine.stats().flushes >= 3);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_waiting_writer_resumes_when_another_range_frees_memory() {
+    let options = EngineOptions {
+        memory_bytes_max: 1 << 20,
+        ..options()
+    };
+    let opened = TestEngine::new(&SimDisk::new(), options);
+    let (table, other) = (&opened.table, &opened.neighbours[0]);
+    let position = Position { term: 1, index: 99 };
+    for (table, key) in [(table, "k1"), (other, "b1")] {
+        let value = vec![0; 480 << 10].into();
+        table.apply(position, vec![put(bytes(key), 1 << 40, value)]);
+    }
+    assert!(table.must_wait(88));
+    let mut wait = std::pin::pin!(table.wait_for_memory(position, 88));
+    let minute = Duration::from_secs(60);
+    assert!(tokio::time::timeout(minute, &mut wait).await.is_err());
+
+    let started = tokio::time::Instant::now();
+    let (waited, flushed) = tokio::join!(
+        tokio::time::timeout(minute, &mut wait),
+        other.flush_all(vec![])
+    );
+    flushed.unwrap();
+    waited.unwrap().unwrap();
+    assert!(started.elapsed() < minute);
+    assert!(table.durable() < Some(position));
+}
+
 #[tokio::test]
 async fn old_history_is_collected_incrementally() {
     let disk = SimDisk::new();

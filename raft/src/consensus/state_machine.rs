@@ -417,8 +417,9 @@ impl RangeMachine {
             .filter(|_| self.shared.table.must_wait(percent_max))
         {
             self.freeze();
-            let flushed = self.shared.table.flushed(position(&applied)).await;
-            flushed.map_err(io::Error::other)?;
+            let table = &self.shared.table;
+            let waited = table.wait_for_memory(position(&applied), percent_max).await;
+            waited.map_err(io::Error::other)?;
         }
         Ok(())
     }

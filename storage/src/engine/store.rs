@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use quorate_types::query::Index;
 use redb::ReadableTableMetadata;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::delta::Compactor;
 use super::error::EngineError;
@@ -47,6 +47,8 @@ pub(super) struct SharedState {
     pub(super) indexes: Mutex<Option<Vec<Index>>>,
     /// See [`Engine::enable_delta_runs`].
     pub(super) delta_runs_enabled: AtomicBool,
+    /// Notified whenever memory is freed.
+    pub(super) memory_freed: Notify,
     memory_bytes: AtomicUsize,
     flushes: AtomicU64,
     flushed_rows: AtomicU64,
@@ -65,6 +67,7 @@ impl SharedState {
             pressure_signalled: AtomicBool::new(false),
             indexes: Mutex::default(),
             delta_runs_enabled: AtomicBool::new(false),
+            memory_freed: Notify::new(),
             memory_bytes: AtomicUsize::new(0),
             flushes: AtomicU64::new(0),
             flushed_rows: AtomicU64::new(0),
@@ -102,6 +105,7 @@ impl SharedState {
             self.pressure_signalled.store(false, Ordering::Relaxed);
         }
         self.update_memory_gauge();
+        self.memory_freed.notify_waiters();
     }
 
     /// Updates the memory gauge. Writes are too frequent to update it each time.

@@ -258,9 +258,9 @@ impl RangeTable {
         self.engine.common.memory_bytes()
     }
 
-    /// Backpressure: whether the writer should call [`RangeTable::freeze`] and wait for the flush
-    /// before it applies more. True if `percent_max` of the memory budget is used, and this range
-    /// uses at least the average share. Applying itself never blocks.
+    /// Backpressure: whether the writer should call [`RangeTable::freeze`] and
+    /// [`RangeTable::wait_for_memory`] before it applies more. True if `percent_max` of the memory
+    /// budget is used, and this range uses at least the average share. Applying itself never blocks.
     ///
     /// Flushes do not depend on the waiting writers, so this cannot deadlock.
     pub fn must_wait(&self, percent_max: usize) -> bool {
@@ -268,6 +268,33 @@ impl RangeTable {
         let used = common.memory_bytes();
         used.saturating_mul(100) >= common.options.memory_bytes_max.saturating_mul(percent_max)
             && self.range.state.read().memory_bytes() >= used / self.engine.range_count().max(1)
+    }
+
+    /// Waits until `position` is durable, or until flushes of other ranges have made
+    /// [`RangeTable::must_wait`] false. This range's flush may be queued behind several slow ones.
+    ///
+    /// # Errors
+    /// As [`RangeTable::flushed`].
+    pub async fn wait_for_memory(
+        &self,
+        position: Position,
+        percent_max: usize,
+    ) -> Result<(), EngineError> {
+        let available = async {
+            loop {
+                // Created before the check, so that no notification is missed.
+                let freed = self.engine.common.memory_freed.notified();
+                if !self.must_wait(percent_max) {
+                    return;
+                }
+                freed.await;
+            }
+        };
+        tokio::select! {
+            biased;
+            flushed = self.flushed(position) => flushed,
+            () = available => Ok(()),
+        }
     }
 }
 
