@@ -51,6 +51,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     std::fs::write(out.join("rpcs.rs"), rpcs_source(&rpcs))?;
     tonic_prost_build::configure()
+        .codec_path("crate::codec::SmallBufferCodec")
         .bytes(".")
         // Ordered maps give each message a deterministic encoding, so runs can be replayed and compared.
         .btree_map(".")

@@ -50,7 +50,7 @@ use quorate_proto::etcd::etcdserverpb::ResponseHeader;
 use quorate_proto::internal::etcd_answer::Answer;
 use quorate_proto::internal::etcd_call::Call;
 use quorate_proto::internal::{EtcdCall, EtcdLook, EtcdLooked};
-use quorate_types::{Api, Author, NodeId, RangeId, stable_hash, user_interval};
+use quorate_types::{Api, Author, NodeId, RangeId, boxed_future, stable_hash, user_interval};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -199,6 +199,7 @@ impl EtcdStore {
         .await
     }
 
+    #[boxed_future]
     async fn call_remote(
         &self,
         node: NodeId,

@@ -8,6 +8,7 @@ use quorate_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use quorate_proto::internal::etcd_call::Call;
 use quorate_raft::machine::etcd::RangeResponseBuilder;
+use quorate_types::boxed_future;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -131,6 +132,7 @@ fn is_streamable(request: &RangeRequest) -> bool {
 impl EtcdStore {
     /// Reads a range page by page on a node without a replica. Messages between nodes are limited in size,
     /// and a client's range may exceed that.
+    #[boxed_future]
     pub(super) async fn range_remote(
         &self,
         request: RangeRequest,

@@ -22,7 +22,7 @@ use quorate_raft::machine::leases::LeaseKey;
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
 use quorate_storage::engine::{EngineError, ScanRequest};
 use quorate_types::limits::RESPONSE_MAX_BYTES;
-use quorate_types::{LeaseId, NodeId, RangeId, Revision};
+use quorate_types::{LeaseId, NodeId, RangeId, Revision, boxed_future};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -119,7 +119,7 @@ pub(super) async fn serve(
             // Read the revision first, so that a lease that ends right after the renewal is not reported as
             // alive at a later revision.
             let revision = group.etcd(Revisions::current);
-            let ttls = group.keep_alive(ids, deadline).await?;
+            let ttls = Box::pin(group.keep_alive(ids, deadline)).await?;
             (revision, Answer::Kept(EtcdKept { ttls }))
         }
         Call::Lease(query) => leases(group, prefix, query, deadline).await?,
@@ -188,6 +188,7 @@ pub(super) fn reply_from_wire(answer: EtcdAnswer) -> Result<ReplicaReply, Unserv
     }
 }
 
+#[boxed_future]
 async fn propose(
     group: &Arc<Group>,
     command: Command,
@@ -214,6 +215,7 @@ async fn propose(
     })
 }
 
+#[boxed_future]
 async fn read_state(
     group: &Arc<Group>,
     query: EtcdLook,
@@ -242,6 +244,7 @@ async fn read_state(
     Ok(state)
 }
 
+#[boxed_future]
 async fn leases(
     group: &Arc<Group>,
     prefix: &Bytes,

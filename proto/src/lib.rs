@@ -2,6 +2,7 @@
 //! `quorate-types`. No logic lives here.
 
 pub mod changes;
+mod codec;
 mod generated;
 mod keys;
 pub mod options;

@@ -22,6 +22,8 @@ use tower_service::Service;
 
 /// Maximum bytes to buffer. Larger writes are not worth copying.
 const BUFFER_MAX_BYTES: usize = 8 << 10;
+/// Initial capacity of the buffer, so that a typical message is buffered without reallocating.
+const BUFFER_INITIAL_BYTES: usize = 1 << 10;
 /// Maximum time that a PING acknowledgement waits for another write.
 const PING_ACK_DELAY: Duration = Duration::from_millis(5);
 /// The frame header of a PING acknowledgement, and the size of the whole frame (RFC 9113, section 6.7).
@@ -67,6 +69,15 @@ impl<T> CoalescingStream<T> {
 }
 
 impl<T: AsyncWrite + Unpin> CoalescingStream<T> {
+    fn buffer(&mut self, slices: &[IoSlice<'_>]) {
+        if self.buffered.is_empty() {
+            self.buffered.reserve(BUFFER_INITIAL_BYTES);
+        }
+        for slice in slices {
+            self.buffered.extend_from_slice(slice);
+        }
+    }
+
     fn poll_send_buffered(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.buffered.is_empty() {
             match ready!(Pin::new(&mut self.connection).poll_write(cx, &self.buffered))? {
@@ -100,7 +111,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<T> {
     ) -> Poll<io::Result<usize>> {
         let bytes: usize = slices.iter().map(|slice| slice.len()).sum();
         if self.buffered.is_empty() && bytes == PING_BYTES && is_ping_ack(&slices[0]) {
-            self.buffered.extend_from_slice(&slices[0]);
+            self.buffer(slices);
             self.ping_ack_timer = Some(Box::pin(tokio::time::sleep(PING_ACK_DELAY)));
             return Poll::Ready(Ok(bytes));
         }
@@ -108,10 +119,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<T> {
         let fits = self.buffered.len() + bytes <= BUFFER_MAX_BYTES;
         self.expects_more = fits && slices.len() >= self.slices_min;
         if self.expects_more || fits && !self.buffered.is_empty() {
-            self.buffered.reserve(bytes);
-            for slice in slices {
-                self.buffered.extend_from_slice(slice);
-            }
+            self.buffer(slices);
             return Poll::Ready(Ok(bytes));
         }
         ready!(self.poll_send_buffered(cx))?;
