@@ -11,7 +11,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use quorate_gateway::Gateway;
 use quorate_gateway::access::middleware::AuthMiddleware;
 use quorate_gateway::request::handler::{Handler, Services};
-use quorate_gateway::server::grpc::{ServeError, serve_routes, watch_health};
+use quorate_gateway::server::grpc::{ServeError, serve_handler, watch_health};
 use quorate_gateway::server::secure::Listener;
 use quorate_gateway::server::unsent::count_unsent;
 use quorate_proto::etcd::etcdserverpb::auth_server::AuthServer;
@@ -129,7 +129,7 @@ async fn serve(
         if is_grpc { &grpc } else { &pages }.run(request)
     });
     let handler = handler.map_response(count_unsent(&admission));
-    serve_routes("etcd", handler, true, listener, stopped).await
+    serve_handler("etcd", handler, true, listener, stopped).await
 }
 
 /// Keeps the gRPC health service up to date. As in etcd, it reports only the whole server (the empty service

@@ -1,4 +1,4 @@
-//! Assembles the routes of the gRPC port: Quorate's services, health and reflection.
+//! Assembles the handler of the gRPC port: Quorate's services, health and reflection.
 
 use futures::FutureExt;
 use quorate_gateway::access::middleware::AuthMiddleware;
@@ -25,7 +25,7 @@ use crate::backup::BackupService;
 /// # Errors
 ///
 /// [`ServeError::Reflection`].
-pub fn routes(gateway: &Gateway) -> Result<Handler, ServeError> {
+pub fn grpc_handler(gateway: &Gateway) -> Result<Handler, ServeError> {
     let (reporter, health) = health_reporter();
     tokio::spawn(report_health(gateway.clone(), reporter));
     let reflection = || {

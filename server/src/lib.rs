@@ -30,7 +30,7 @@ pub mod server;
 mod start;
 mod stop_signals;
 
-pub use grpc::routes;
+pub use grpc::grpc_handler;
 pub use http::{router, serve_http};
 pub use page_rules::http_paths;
 pub use start::start_gateway;

@@ -348,10 +348,10 @@ async fn serve(
     node.gateway.spawn_nodes_wanted_metric();
     let peers = PeerService::new(transport, node.raft.peer_handler(), peers_stopped);
     let peers = Services::default().add_service(peers.into_server());
-    let routes = peers.with_fallback(crate::routes(&node.gateway)?);
-    let routes = audit_peer_refusals(&node.gateway, routes);
+    let handler = peers.with_fallback(crate::grpc_handler(&node.gateway)?);
+    let handler = audit_peer_refusals(&node.gateway, handler);
     let mut serving = tokio::spawn(quorate_gateway::serve_grpc(
-        routes,
+        handler,
         grpc,
         until(stopped.clone()),
     ));

@@ -86,7 +86,7 @@ pub fn serve_grpc(
     stopped: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, Result<(), ServeError>> {
     let handler = handler.map_response(add_size_error_details);
-    serve_routes("grpc", handler, false, listener, stopped)
+    serve_handler("grpc", handler, false, listener, stopped)
 }
 
 /// Serves a handler unchanged over HTTP/2, and also over HTTP/1.1 if `accepts_http1` is set.
@@ -94,7 +94,7 @@ pub fn serve_grpc(
 /// # Errors
 ///
 /// [`ServeError::Transport`].
-pub fn serve_routes(
+pub fn serve_handler(
     port: &'static str,
     handler: Handler,
     accepts_http1: bool,

@@ -30,7 +30,7 @@ use tokio::sync::oneshot;
 use crate::consensus::network::ReplicationState;
 use crate::consensus::pace::Pace;
 use crate::consensus::state_machine::AppliedState;
-use crate::consensus::types::{Vote, log_id_term, vote_to_wire};
+use crate::consensus::types::{LogId, Vote, log_id_term, vote_to_wire};
 use crate::group::faulty_leases::FaultyLeases;
 use crate::group::{RangeRaft, ReadError, leader_calls};
 
@@ -55,6 +55,13 @@ pub(crate) struct Barrier {
 }
 
 impl Barrier {
+    fn at(read_log_id: &LogId) -> Barrier {
+        Barrier {
+            term: log_id_term(read_log_id),
+            read_index: read_log_id.index,
+        }
+    }
+
     /// Whether a read may be served at `at`. An applied entry from a later term also suffices, because it
     /// follows everything committed before it. The read index itself may never be reached: the confirmed
     /// leader's first entry can be lost if no majority stored it.
@@ -279,10 +286,7 @@ impl Inner {
         let read = self.raft.get_read_log_id(ReadPolicy::LeaseRead).await;
         let (read, _applied) = read.ok()?;
         // The term or the membership may have changed meanwhile.
-        (self.leader_state()? == leader_state).then(|| Barrier {
-            term: log_id_term(read.log_id()),
-            read_index: read.index(),
-        })
+        (self.leader_state()? == leader_state).then(|| Barrier::at(read.log_id()))
     }
 
     /// Retries until a majority has responded, as long as this node is the leader.
@@ -331,10 +335,7 @@ impl Inner {
             read = self.raft.get_read_log_id(ReadPolicy::ReadIndex).await;
         }
         match read {
-            Ok((read, _applied)) => Ok(Barrier {
-                term: log_id_term(read.log_id()),
-                read_index: read.index(),
-            }),
+            Ok((read, _applied)) => Ok(Barrier::at(read.log_id())),
             Err(RaftError::APIError(error)) => Err(match error {
                 LinearizableReadError::ForwardToLeader(forward) => ReadError::NotLeader {
                     hint: forward.leader_id.map(node_of),

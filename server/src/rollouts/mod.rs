@@ -70,8 +70,8 @@ async fn drive(gateway: Gateway, staged: StagedPrefix) {
         prefix,
         range,
     } = staged;
-    let (routes, name) = (native_services(&gateway).into_handler(), keyspace.clone());
-    let connect = move |principal| local_client(routes.clone(), &name, principal);
+    let (handler, name) = (native_services(&gateway).into_handler(), keyspace.clone());
+    let connect = move |principal| local_client(handler.clone(), &name, principal);
     let Ok(Ok(config)) = connect(Principal::PROCESS).map(|client| client.config(prefix.as_str()))
     else {
         return;
@@ -114,7 +114,7 @@ async fn drive(gateway: Gateway, staged: StagedPrefix) {
 }
 
 fn local_client(
-    routes: Handler,
+    handler: Handler,
     keyspace: &str,
     principal: Principal,
 ) -> Result<Client, ClientError> {
@@ -123,20 +123,20 @@ fn local_client(
         timeout: REQUEST_TIMEOUT,
         ..ClientOptions::default()
     };
-    Client::in_process(options, Arc::new(LocalServices { routes, principal }))
+    Client::in_process(options, Arc::new(LocalServices { handler, principal }))
 }
 
 /// Calls this node's services as a principal. The services authorize each request for keys.
 #[derive(Debug)]
 struct LocalServices {
-    routes: Handler,
+    handler: Handler,
     principal: Principal,
 }
 
 impl InProcess for LocalServices {
     fn call(&self, mut call: Request<Body>) -> BoxFuture<'static, Response<Body>> {
         call.extensions_mut().insert(self.principal.clone());
-        let response = self.routes.clone().call(call);
+        let response = self.handler.clone().call(call);
         Box::pin(async move {
             response
                 .await

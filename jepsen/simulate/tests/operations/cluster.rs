@@ -119,8 +119,9 @@ impl Cluster {
             let (settings, peers) = (&self.settings, &self.peers);
             let process = settings.start(at, node.incarnation, disk, clock, peers, alive.clone());
             let process = Box::pin(process).await?;
-            let routes = quorate_server::routes(&process.gateway).or_violation("serve gRPC")?;
-            self.network.listen(address, routes, alive);
+            let handler =
+                quorate_server::grpc_handler(&process.gateway).or_violation("serve gRPC")?;
+            self.network.listen(address, handler, alive);
             node.process = Some((process, sender));
         }
         let admin = self.client("default").admin();

@@ -15,7 +15,7 @@ use quorate_proto::v1::change_access_request::{AddUser, Change, RoleGrant, SetPa
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::lease_client::LeaseClient;
 use quorate_proto::v1::watch_client::WatchClient;
-use quorate_server::{routes, serve_http};
+use quorate_server::{grpc_handler, serve_http};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tonic::transport::Channel;
@@ -75,7 +75,11 @@ impl AuthCluster {
         let gateway = &world.gateways[0];
         let never = || Box::pin(std::future::pending());
         let (grpc, etcd, http) = (listener().await, listener().await, listener().await);
-        tokio::spawn(serve_grpc(routes(gateway).unwrap(), grpc.0.into(), never()));
+        tokio::spawn(serve_grpc(
+            grpc_handler(gateway).unwrap(),
+            grpc.0.into(),
+            never(),
+        ));
         let metrics = recorder().unwrap().handle();
         let options = EtcdOptions {
             metrics: metrics.clone(),

@@ -7,7 +7,7 @@ use quorate_gateway::{Limits, recorder, serve_grpc};
 use quorate_proto::v1;
 use quorate_proto::v1::admin_client::AdminClient;
 use quorate_proto::v1::kv_client::KvClient;
-use quorate_server::{router, routes};
+use quorate_server::{grpc_handler, router};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tonic::transport::Channel;
@@ -19,9 +19,9 @@ use crate::cluster::world::{TIMEOUT, TestCluster, get, hashed};
 async fn start_grpc(world: &TestCluster, node: usize) -> (std::net::SocketAddr, Channel) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let routes = routes(&world.gateways[node]).unwrap();
+    let handler = grpc_handler(&world.gateways[node]).unwrap();
     tokio::spawn(serve_grpc(
-        routes,
+        handler,
         listener.into(),
         Box::pin(std::future::pending()),
     ));
