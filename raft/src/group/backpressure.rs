@@ -26,8 +26,9 @@ pub struct MemoryFull {
 
 /// Fraction of memory in use at which throttling starts. Flushes start at one half.
 const THROTTLE_THRESHOLD: f64 = 0.6;
-/// Delays up to this length are skipped, because timers are not precise enough.
-const DELAY_MIN: Duration = Duration::from_millis(5);
+/// Writes that are due within the same interval of this length proceed together, at its start. Evenly spaced
+/// writes would each need a Raft round and a log sync, which takes CPU time and disk bandwidth from flushes.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
 /// A write may always wait this long. It is also the longest pause that one write imposes on the next.
 const DELAY_PERMITTED: Duration = Duration::from_millis(500);
 /// A write may wait for half of its remaining time, up to this long. Otherwise it is rejected.
@@ -78,8 +79,10 @@ pub(crate) struct WriteThrottle {
 }
 
 struct RateState {
-    /// When the next write may proceed.
+    /// When the next write is due.
     next: Instant,
+    /// When the latest group of writes proceeds.
+    release: Instant,
     /// The rate at which flushes free memory, in bytes per second.
     rate: f64,
     /// When flush progress was last observed, and the total bytes flushed by then.
@@ -93,6 +96,7 @@ impl WriteThrottle {
             engine,
             pace: Mutex::new(RateState {
                 next: now,
+                release: now,
                 rate: FLUSH_RATE_INITIAL,
                 last_flush: (now, 0),
             }),
@@ -171,7 +175,10 @@ impl WriteThrottle {
         let cost_seconds = (bytes + WRITE_OVERHEAD_BYTES) as f64 / rate;
         pace.next =
             start + Duration::from_secs_f64(cost_seconds.min(DELAY_PERMITTED.as_secs_f64()));
-        Ok((delay > DELAY_MIN).then_some(start))
+        if start >= pace.release + RELEASE_INTERVAL {
+            pace.release = start;
+        }
+        Ok((pace.release > now).then_some(pace.release))
     }
 }
 
@@ -319,6 +326,16 @@ mod tests {
             }
         };
         futures::future::join_all((0..16).map(|_| writer())).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn throttled_writes_proceed_in_groups() {
+        let (backlog, _table) = open(MEMORY_BYTES);
+        let deadline = Instant::now() + Duration::from_secs(5);
+        let admit = |_| backlog.admit(300, followers(85), deadline).unwrap();
+        let mut releases: Vec<_> = (0..1000).map(admit).collect();
+        releases.dedup();
+        assert!((3..10).contains(&releases.len()), "{}", releases.len());
     }
 
     #[tokio::test(start_paused = true)]
