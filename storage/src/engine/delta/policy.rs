@@ -76,7 +76,7 @@ impl Default for DeltaOptions {
             run_rows_min: 4096,
             amplification_min: 3,
             runs_per_pass: 64,
-            rows_percent_max: 50,
+            rows_percent_max: 100,
         }
     }
 }
