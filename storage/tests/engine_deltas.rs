@@ -204,6 +204,33 @@ async fn several_memtables_in_one_flush_keep_every_version() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_expedited_flush_does_not_wait_for_compaction() {
+    let flush_time = async |is_expedited| {
+        let disk = SimDisk::new();
+        let (opened, mut model) = with_runs(&disk, 1).await;
+        let (table, mut rng) = (&opened.table, SeededRng::new(2));
+        disk.set_sync_latency(Duration::from_millis(10));
+        // This flush adds a run, which compaction must make up for.
+        write(table, &mut model, &mut rng, 1000);
+        table.flush_all(vec![]).await.unwrap();
+        let started = tokio::time::Instant::now();
+        write(table, &mut model, &mut rng, 10);
+        table.freeze(vec![]);
+        if is_expedited {
+            table.expedite_flush();
+        }
+        table.flushed(model.position).await.unwrap();
+        let elapsed = started.elapsed();
+        disk.set_sync_latency(Duration::ZERO);
+        compact_all(&opened).await;
+        assert_matches(table, &model);
+        elapsed
+    };
+    let (normal, expedited) = (flush_time(false).await, flush_time(true).await);
+    assert!(expedited < normal, "{expedited:?}, {normal:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn busy_ranges_of_a_file_become_due_together() {
     let options = EngineOptions {
         files: 1,

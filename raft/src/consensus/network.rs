@@ -64,8 +64,7 @@ pub(crate) struct ReplicationState {
     match_index: Mutex<BTreeMap<NodeId, LogId>>,
     pub(super) election: Mutex<Election>,
     pub(crate) tiebreak: PreVoteTiebreak,
-    /// Each follower's memory usage for unflushed data, in percent.
-    memory: Mutex<BTreeMap<NodeId, u32>>,
+    memory: Mutex<BTreeMap<NodeId, FollowerMemory>>,
     /// The highest usage among the least loaded followers that form a majority with the leader.
     majority_memory: AtomicU32,
     sent_commit_index: AtomicU64,
@@ -79,6 +78,15 @@ pub(crate) struct ReplicationState {
     pub(crate) unreachable_leader: AtomicU64,
 }
 
+/// A follower's last report of its unflushed data.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct FollowerMemory {
+    /// The unflushed data of all ranges on its node, in percent of the limit.
+    pub(crate) percent: u32,
+    /// The unflushed data of this range, in bytes.
+    pub(crate) range_bytes: u64,
+}
+
 impl ReplicationState {
     /// The highest commit index that this node may have sent to any follower.
     pub(crate) fn sent_commit_index(&self) -> u64 {
@@ -86,12 +94,17 @@ impl ReplicationState {
     }
 
     /// Records a follower's memory usage for unflushed data.
-    fn record_memory(&self, node: NodeId, percent: u32) {
+    fn record_memory(&self, node: NodeId, response: &wire::AppendResponse) {
+        let report = FollowerMemory {
+            percent: response.memory_percent,
+            range_bytes: response.unflushed_bytes,
+        };
         let mut memory = self.memory.lock();
-        if memory.insert(node, percent) == Some(percent) {
+        let previous = memory.insert(node, report);
+        if previous.is_some_and(|previous| previous.percent == report.percent) {
             return;
         }
-        let mut all: Vec<u32> = memory.values().copied().collect();
+        let mut all: Vec<u32> = memory.values().map(|it| it.percent).collect();
         all.sort_unstable();
         // A majority needs one of two followers, or two of four.
         let needed = all.len().div_ceil(2);
@@ -105,9 +118,9 @@ impl ReplicationState {
         self.majority_memory.load(Ordering::Relaxed)
     }
 
-    /// A follower's last reported memory usage for unflushed data, in percent.
-    pub(crate) fn memory_of(&self, node: NodeId) -> u32 {
-        self.memory.lock().get(&node).copied().unwrap_or(0)
+    /// A follower's last report, or zeros if it has sent none.
+    pub(crate) fn memory_of(&self, node: NodeId) -> FollowerMemory {
+        self.memory.lock().get(&node).copied().unwrap_or_default()
     }
 
     /// The last index that a follower has acknowledged to this node, in any term.
@@ -222,8 +235,7 @@ impl Network {
                 let has_subscribers = response.is_followed;
                 self.has_subscribers
                     .store(has_subscribers, Ordering::Relaxed);
-                self.replication
-                    .record_memory(self.target, response.memory_percent);
+                self.replication.record_memory(self.target, &response);
                 append_response_from_wire(&response)
             }
             other => Err(unexpected(other)),
@@ -295,6 +307,7 @@ pub(crate) fn append_response_to_wire(
         vote,
         is_followed: false,
         memory_percent: 0,
+        unflushed_bytes: 0,
     }
 }
 

@@ -186,7 +186,8 @@ impl Group {
     /// the leader, it could not serve requests until that queue is empty.
     pub(crate) fn may_lag_in_apply(&self, node: NodeId) -> bool {
         // A quiesced range gets no new reports, and has had nothing to apply.
-        !self.is_quiesced() && super::backpressure::is_behind(self.replication.memory_of(node))
+        !self.is_quiesced()
+            && super::backpressure::is_behind(self.replication.memory_of(node).percent)
     }
 
     /// Whether a node's replica is caught up enough to take over leadership.

@@ -7,6 +7,7 @@ mod closed_timestamp;
 pub(crate) mod committed_view;
 pub(crate) mod delegated_snapshots;
 mod faulty_leases;
+mod flush_ahead;
 mod leader_calls;
 pub(crate) mod leadership;
 pub(crate) mod lease_renewals;

@@ -684,6 +684,7 @@ async fn serve_append(append: QueuedAppend) -> (u64, u64, Body) {
             Ok(response) => Body::AppendResponse(wire::AppendResponse {
                 is_followed: append.group.has_subscribers(),
                 memory_percent: append.group.backlog.memory_percent(),
+                unflushed_bytes: append.group.table().memory_bytes() as u64,
                 ..append_response_to_wire(&response)
             }),
             Err(error) => failure(&error.to_string()),

@@ -73,15 +73,16 @@ impl Flusher {
         if !run_maintenance {
             return flush(file, common);
         }
-        let has_compacted = self.compactor.step(file, &common.options)?;
-        if self.compactor.is_behind() {
+        let is_urgent = file.take_urgent_flush();
+        let has_compacted = !is_urgent && self.compactor.step(file, &common.options)?;
+        if !is_urgent && self.compactor.is_behind() {
             return Ok(true);
         }
         // Run both each round, so that continuous flushes do not starve index builds.
         if flush(file, common)? | index::step(file, common)? {
             return Ok(true);
         }
-        Ok(gc::step(file, common)? || has_compacted)
+        Ok(gc::step(file, common)? || has_compacted || is_urgent)
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::catalog::{CatalogView, RangeView};
+use quorate_cluster::replica_ids::node_of;
 use quorate_cluster::splits::with_successor_started;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, End, command};
@@ -18,16 +19,9 @@ use tokio::time::Instant;
 
 use crate::consensus::state_machine::EndHook;
 use crate::consensus::types::log_id_term;
-use crate::group::{Group, backpressure};
+use crate::group::Group;
 use crate::node::{Inner, RaftNode, StartError};
 
-/// A range with more unflushed bytes than this flushes before it ends, for at most the time below.
-const FLUSH_AHEAD_BYTES: usize = 128 << 10;
-const FLUSH_AHEAD_MAX: Duration = Duration::from_secs(2);
-const FLUSH_AHEAD_PAUSE: Duration = Duration::from_millis(25);
-/// If more than this is still unflushed then, the range throttles its writers, for at most the time below.
-const DRAIN_BYTES: usize = 1 << 20;
-const DRAIN_MAX: Duration = Duration::from_secs(60);
 const END_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time allowed per election in a successor range, plus two round trips. The next attempt discards its votes.
 const CAMPAIGN_PAUSE: Duration = Duration::from_millis(100);
@@ -255,8 +249,13 @@ impl Inner {
             members: parents.iter().flat_map(|_| voters.clone()).collect(),
             joined: parents.iter().flatten().map(|parent| parent.0).collect(),
         };
-        self.spawn_step(group, |_, group| async move {
-            group.await_flushed().await;
+        self.spawn_step(group, |inner, group| async move {
+            let nodes = voters.iter().copied().map(node_of);
+            let followers = nodes.filter(|node| *node != inner.node);
+            let followers: Vec<_> = followers.collect();
+            group
+                .await_flushed(&followers, |node| inner.inbound.is_alive(node))
+                .await;
             let command = Command {
                 operation: Some(command::Operation::End(end)),
                 ..Command::default()
@@ -296,48 +295,6 @@ async fn poll_until(until: Instant, predicate: impl Fn() -> bool) {
 }
 
 impl Group {
-    /// Whether little unflushed data remains. The range's end waits for a flush, during which its keys are
-    /// unavailable.
-    fn is_flushed_enough(&self) -> bool {
-        self.has_ended() || self.table().memory_bytes() < FLUSH_AHEAD_BYTES
-    }
-
-    /// Starts a flush while the range is still serving.
-    fn flush_ahead(self: &Arc<Self>) {
-        if !self.is_flushed_enough() {
-            let group = self.clone();
-            tokio::spawn(async move { group.flush().await });
-        }
-    }
-
-    /// Flushes until little data remains. If writers outpace the disk, it slows them down, because they
-    /// would otherwise time out during the final flush.
-    async fn await_flushed(&self) {
-        let until = Instant::now() + FLUSH_AHEAD_MAX;
-        while !self.is_flushed_enough() && Instant::now() < until {
-            self.flush().await;
-            tokio::time::sleep(FLUSH_AHEAD_PAUSE).await;
-        }
-        if self.table().memory_bytes() > DRAIN_BYTES {
-            self.drain().await;
-        }
-    }
-
-    /// Throttles the range's writers until this leader and a majority have caught up with their flushes.
-    async fn drain(&self) {
-        let until = Instant::now() + DRAIN_MAX;
-        let is_behind = || {
-            self.table().memory_bytes() > DRAIN_BYTES
-                || backpressure::is_behind(self.replication.majority_memory())
-        };
-        self.split_state.is_draining.store(true, Ordering::Relaxed);
-        while self.is_leader() && is_behind() && Instant::now() < until {
-            self.flush().await;
-            tokio::time::sleep(FLUSH_AHEAD_PAUSE).await;
-        }
-        self.split_state.is_draining.store(false, Ordering::Relaxed);
-    }
-
     /// If the range has ended in a merge, returns its neighbour and the merged range.
     pub fn merge_result(&self) -> Option<(RangeId, RangeId)> {
         let machine = self.shared.machine.lock();

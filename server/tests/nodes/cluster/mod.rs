@@ -47,6 +47,7 @@ mod session_histories;
 mod session_splits;
 mod sessions;
 mod skewed_scans;
+mod slow_flushes;
 mod splits;
 mod stream_limits;
 mod tentative;

@@ -118,6 +118,8 @@ struct State {
     /// If set, the state that a power failure restores, regardless of later syncs.
     rollback_state: Option<DiskSnapshot>,
     sync_latency: Duration,
+    /// A part of a path, and the additional sync latency of the files that match it.
+    slow_files: Option<(String, Duration)>,
     is_stalled: bool,
     elapsed: Duration,
     counts: SimCounts,
@@ -277,6 +279,12 @@ impl SimDisk {
     /// Sets the latency of a file sync. Workers sleep for it on tokio's clock.
     pub fn set_sync_latency(&self, latency: Duration) {
         self.shared.lock().sync_latency = latency;
+    }
+
+    /// Adds `latency` to each sync of the files whose path contains `path_contains`, for example to
+    /// slow down the engine's flushes but not the log. Replaces the previous setting.
+    pub fn slow_down_files(&self, path_contains: &str, latency: Duration) {
+        self.shared.lock().slow_files = Some((path_contains.to_owned(), latency));
     }
 
     /// Stalls or resumes the disk. While it is stalled, no sync with a latency completes.
@@ -661,7 +669,9 @@ impl DiskFile for SimFile {
             (false, false) => content.sync(),
         }
         state.counts.syncs += 1;
-        let latency = state.sync_latency;
+        let slow_files = state.slow_files.as_ref();
+        let slow = slow_files.filter(|(part, _)| self.path.to_string_lossy().contains(part));
+        let latency = state.sync_latency + slow.map_or(Duration::ZERO, |(_, added)| *added);
         state.elapsed += latency;
         PENDING_LATENCY.set(PENDING_LATENCY.get() + latency);
         Ok(())

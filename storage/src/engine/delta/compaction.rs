@@ -74,7 +74,7 @@ impl Compactor {
             keys >= keys_max
                 || keys >= INTERRUPTED_STEP_KEYS_MIN
                     && keys % INTERRUPTION_CHECK_KEYS == 0
-                    && (file.has_waiting_writer() || !is_behind && file.has_frozen())
+                    && (file.has_urgent_work() || !is_behind && file.has_frozen())
         };
         let next = tables
             .rows
