@@ -17,7 +17,6 @@ from harness import etcd, perf
 from harness.arguments import executable, rounds_parser
 from harness.cluster import Cluster, local_cluster
 from harness.load import Load
-from report.measurements import ETCD_REQUESTS_PER_SECOND
 
 # Prepares a new cluster, and returns the load, which returns its number of requests.
 Setup = Callable[[Cluster], Callable[[], float]]
@@ -35,7 +34,7 @@ def native(seconds: float, level: str, options: str, cluster: Cluster) -> Callab
 def through_etcd(seconds: float, tool: str, workload: list[str], cluster: Cluster) -> Callable[[], float]:
     """Prepares a workload of etcd's benchmark."""
     etcd.prepare(cluster.etcd_endpoints)
-    requests = round(seconds * ETCD_REQUESTS_PER_SECOND)
+    requests = etcd.requests_for(seconds)
 
     def run() -> float:
         etcd.benchmark(tool, cluster.etcd_endpoints, workload, requests)

@@ -17,7 +17,6 @@ from harness.arguments import executable, rounds_parser
 from harness.cluster import Cluster, local_cluster
 from harness.load import Load, compare, paired_ratio
 from report import ycsb
-from report.measurements import ETCD_REQUESTS_PER_SECOND
 
 KEYSPACE = "versions"
 LOADS = [
@@ -53,7 +52,7 @@ def main() -> None:
     }
     with local_cluster(options.binary, client=options.new) as old, local_cluster(options.new) as new:
         if options.etcd_benchmark:
-            requests = round(options.seconds * ETCD_REQUESTS_PER_SECOND)
+            requests = etcd.requests_for(options.seconds)
             compare_etcd_api(options.etcd_benchmark, requests, options.rounds, old, new)
         for cluster in (old, new):
             cluster.create(KEYSPACE, "--mode", "strong")

@@ -13,7 +13,8 @@ const BUFFER_BYTES: usize = 1 << 10;
 const STREAM_CHUNK_BYTES: usize = 32 << 10;
 
 /// Encodes `T` and decodes `U` like tonic's default codec, but with smaller buffers.
-pub(crate) struct SmallBufferCodec<T, U>(PhantomData<(T, U)>);
+#[derive(Debug)]
+pub struct SmallBufferCodec<T, U>(PhantomData<(T, U)>);
 
 impl<T, U> Default for SmallBufferCodec<T, U> {
     fn default() -> Self {

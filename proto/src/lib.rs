@@ -10,6 +10,7 @@ pub mod query;
 mod requests;
 pub mod saved;
 
+pub use codec::SmallBufferCodec;
 pub use generated::quorate::{internal::v1 as internal, v1};
 pub use generated::rpcs::Rpc;
 

@@ -3,6 +3,7 @@
 import base64
 import json
 import re
+import socket
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -16,6 +17,8 @@ NODES = 3
 CLIENTS = 64
 CONNECTIONS = 8
 VALUE_BYTES = 256
+# The tool takes a number of requests, not a duration. This is the rate that converts one to the other.
+REQUESTS_PER_SECOND = 10_000
 READ_KEY = "read"
 PUTS = ["put", "--key-size=16", f"--val-size={VALUE_BYTES}", "--key-space-size=10000"]
 READS = ["range", READ_KEY, "--consistency=l"]
@@ -41,6 +44,24 @@ def local_etcd(binary: str) -> Iterator[list[str]]:
         yield endpoints
 
 
+@contextmanager
+def local_put_floor(binary: str, window: int) -> Iterator[list[str]]:
+    """Starts three nodes of `etcd/examples/put_floor` on free loopback ports, and yields their endpoints."""
+    leader, *ports = free_ports(NODES + 1)
+    endpoints = [f"127.0.0.1:{port}" for port in ports]
+
+    def is_listening(port: int) -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    with tempfile.TemporaryDirectory(prefix="quorate-speed-") as directory, ExitStack() as stack:
+        for node, endpoint in enumerate(endpoints):
+            command = [binary, str(node), str(window), directory, endpoint, f"127.0.0.1:{leader}"]
+            stack.enter_context(background(command))
+        wait_until("put_floor to listen", lambda: all(map(is_listening, ports)), 30)
+        yield endpoints
+
+
 def prepare(endpoints: Sequence[str]) -> None:
     """Waits until every endpoint has accepted a put of the key that `READS` reads."""
     fields = {"key": READ_KEY.encode(), "value": bytes(VALUE_BYTES)}
@@ -54,6 +75,11 @@ def prepare(endpoints: Sequence[str]) -> None:
         return True
 
     wait_until("etcd's API to accept a put", lambda: all(map(put, endpoints)), 30)
+
+
+def requests_for(seconds: float) -> int:
+    """Returns a number of requests that takes roughly this long."""
+    return round(seconds * REQUESTS_PER_SECOND)
 
 
 def benchmark(tool: str, endpoints: Sequence[str], workload: Sequence[str], requests: int) -> float:

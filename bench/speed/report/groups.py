@@ -79,6 +79,8 @@ GROUPS = {
             Row("… relative to etcd", "puts", per_store=ETCD, at_least=3),
             Row("the same on a single node, without replication", "unreplicated puts"),
             Row("… relative to three nodes of etcd", "unreplicated puts", per="puts", per_store=ETCD),
+            Row("the same with `put_floor`: three logs, no Raft and no database", "floor puts"),
+            Row("… relative to etcd", "floor puts", per="puts", per_store=ETCD),
             Row("etcd's benchmark, linearizable reads/s", "reads"),
             Row("… relative to etcd", "reads", per_store=ETCD, at_least=1.8),
             Row("etcd's benchmark, serializable reads/s of an absent key", "empty"),

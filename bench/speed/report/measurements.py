@@ -26,8 +26,8 @@ READ_REPETITIONS = 3
 JOIN_RANGES = 16
 # A join counts as complete when the node holds this much of an equal share.
 JOINED_SHARE = 0.8
-# etcd's tool takes a number of requests, not a duration.
-ETCD_REQUESTS_PER_SECOND = 10_000
+# The batches that `put_floor` replicates at a time. It is slower with two or eight.
+FLOOR_WINDOW = 1
 
 
 def eventual_puts(server: str, settings: Settings) -> Figures:
@@ -148,6 +148,11 @@ def etcd_api(server: str, settings: Settings) -> Figures:
     with local_cluster(server, ["--nodes", "1"]) as cluster:
         etcd.prepare(cluster.etcd_endpoints)
         figures["unreplicated puts"] = _etcd_rate(cluster.etcd_endpoints, etcd.PUTS, settings)
+    if settings.put_floor and server == settings.binary:
+        with etcd.local_put_floor(settings.put_floor, FLOOR_WINDOW) as endpoints:
+            # The other servers have also handled requests before their puts are measured.
+            _etcd_rate(endpoints, etcd.PUTS, replace(settings, seconds=settings.seconds / 4))
+            figures["floor puts"] = _etcd_rate(endpoints, etcd.PUTS, settings)
     return figures
 
 
@@ -165,7 +170,7 @@ def _etcd_benchmark(endpoints: Sequence[str], settings: Settings) -> Figures:
 
 
 def _etcd_rate(endpoints: Sequence[str], workload: Sequence[str], settings: Settings) -> float:
-    requests = round(settings.seconds * ETCD_REQUESTS_PER_SECOND)
+    requests = etcd.requests_for(settings.seconds)
     return etcd.benchmark(settings.etcd_benchmark, endpoints, workload, requests)
 
 

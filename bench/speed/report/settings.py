@@ -12,6 +12,7 @@ class Settings:
 
     binary: str
     etcd_benchmark: str
+    put_floor: str
     seconds: float
     write_seconds: float
     import_rows: int
