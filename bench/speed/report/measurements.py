@@ -2,6 +2,7 @@
 
 import filecmp
 import json
+import shutil
 import statistics
 import subprocess
 import sys
@@ -148,7 +149,7 @@ def etcd_api(server: str, settings: Settings) -> Figures:
     with local_cluster(server, ["--nodes", "1"]) as cluster:
         etcd.prepare(cluster.etcd_endpoints)
         figures["unreplicated puts"] = _etcd_rate(cluster.etcd_endpoints, etcd.PUTS, settings)
-    if settings.put_floor and server == settings.binary:
+    if shutil.which(settings.put_floor) and server == settings.binary:
         with etcd.local_put_floor(settings.put_floor, FLOOR_WINDOW) as endpoints:
             # The other servers have also handled requests before their puts are measured.
             _etcd_rate(endpoints, etcd.PUTS, replace(settings, seconds=settings.seconds / 4))
