@@ -1,4 +1,4 @@
-//! A write-ahead log with group commit, in a preallocated file that is overwritten in a circle.
+//! A write-ahead log with group commit, in a preallocated file that is used as a ring buffer.
 
 use std::fs::File;
 use std::io::{self, Write};
