@@ -13,7 +13,7 @@ use quorate_storage::disk::SimDisk;
 use quorate_storage::disk::sim::SeededRng;
 use quorate_storage::engine::{
     Change, DeltaOptions, Engine, EngineError, EngineOptions, Position, RangeTable, ScanRequest,
-    Version,
+    Successor, Version,
 };
 use quorate_types::Author;
 
@@ -201,6 +201,68 @@ async fn several_memtables_in_one_flush_keep_every_version() {
     }
     opened.table.flush_all(vec![]).await.unwrap();
     assert_matches(&opened.table, &model);
+}
+
+#[tokio::test(start_paused = true)]
+async fn prefetches_between_writes_and_flushes_keep_every_version() {
+    for seed in seeds(4) {
+        let disk = SimDisk::new();
+        let (opened, mut model) = with_runs(&disk, seed).await;
+        let (table, mut rng) = (&opened.table, SeededRng::new(!seed));
+        // Flushes of older memtables, and compactions, end between a prefetch and its flush.
+        disk.set_sync_latency(Duration::from_millis(10));
+        for _ in 0..60 {
+            match rng.below(5) {
+                0 | 1 => write(table, &mut model, &mut rng, 60),
+                2 => table.prefetch().await.unwrap(),
+                3 => table.freeze(vec![]),
+                _ => tokio::time::sleep(Duration::from_millis(rng.below(100))).await,
+            }
+        }
+        assert_matches(table, &model);
+        table.flush_all(vec![]).await.unwrap();
+        assert_matches(table, &model);
+    }
+}
+
+#[tokio::test]
+async fn the_final_flush_of_a_split_writes_a_run_for_fewer_rows() {
+    let written_bytes = async |is_split| {
+        let options = EngineOptions {
+            deltas: DeltaOptions {
+                run_rows_min: 1000,
+                ..DeltaOptions::default()
+            },
+            ..large_steps()
+        };
+        let opened = TestEngine::new(&SimDisk::new(), options);
+        let (table, mut model) = (&opened.table, Model::default());
+        let mut put_every = |step| {
+            for key in every(step) {
+                let change = model.put(key, vec![7; 256].into());
+                table.apply(model.position, vec![change]);
+            }
+        };
+        put_every(1);
+        table.flush_all(vec![]).await.unwrap();
+        put_every(15);
+        let before = opened.engine.stats().written_bytes;
+        if is_split {
+            let successor = Successor {
+                range: 10,
+                interval: interval(),
+                meta: Vec::new(),
+            };
+            table.freeze_for_split(vec![]);
+            table.end(vec![successor]).await.unwrap();
+            assert_matches(&opened.engine.open_range(10, interval()).unwrap(), &model);
+        } else {
+            table.flush_all(vec![]).await.unwrap();
+        }
+        opened.engine.stats().written_bytes - before
+    };
+    let (normal, split) = (written_bytes(false).await, written_bytes(true).await);
+    assert!(split * 2 < normal, "{split} of {normal}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,8 @@
 //! Flushes a range's data ahead of a split or merge.
 //!
 //! Each replica flushes the rest when it applies the range's end. The keys are unavailable until a majority
-//! has done so, so the leader proposes the end only when a majority has little left.
+//! has done so, so the leader proposes the end only when a majority has little left. Most of a small flush's time
+//! goes to random reads, so each replica also performs those as the writes arrive.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,19 +14,43 @@ use tokio::time::Instant;
 use crate::group::{Group, backpressure};
 
 /// A range with more unflushed bytes than this flushes before it ends, for at most the time below.
-const FLUSH_AHEAD_BYTES: usize = 128 << 10;
+const FLUSH_AHEAD_BYTES: usize = 512 << 10;
 const FLUSH_AHEAD_MAX: Duration = Duration::from_secs(2);
 const FLUSH_AHEAD_PAUSE: Duration = Duration::from_millis(25);
+/// Prefetching stops after this many pauses, unless it is requested again.
+const PREFETCH_ROUNDS: usize = 16;
 /// If more than this is still unflushed then, the range throttles its writers, for at most the time below.
 const DRAIN_BYTES: usize = 1 << 20;
 const DRAIN_MAX: Duration = Duration::from_secs(60);
 
 impl Group {
-    /// Starts a flush on this replica, unless little data is unflushed.
+    /// Starts a flush on this replica, unless little data is unflushed, and prefetches for the final flush.
+    /// Call this repeatedly while the range's end is pending.
     pub(crate) fn flush_ahead(self: &Arc<Self>) {
+        if self.has_ended() {
+            return;
+        }
         if !self.is_flushed_enough() {
             let group = self.clone();
             tokio::spawn(async move { group.flush_urgently().await });
+        }
+        let rounds = &self.split_state.prefetch_rounds;
+        if rounds.swap(PREFETCH_ROUNDS, Ordering::Relaxed) == 0 {
+            tokio::spawn(self.clone().prefetch_new_writes());
+        }
+    }
+
+    async fn prefetch_new_writes(self: Arc<Self>) {
+        let rounds = &self.split_state.prefetch_rounds;
+        loop {
+            // The final flush repeats a failed read, and reports the error.
+            if let Err(error) = self.table().prefetch().await {
+                tracing::debug!(range = %self.range, %error, "failed to prefetch for a split");
+            }
+            if rounds.fetch_sub(1, Ordering::Relaxed) == 1 {
+                return;
+            }
+            tokio::time::sleep(FLUSH_AHEAD_PAUSE).await;
         }
     }
 

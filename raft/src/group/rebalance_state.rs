@@ -2,7 +2,7 @@
 //! None of this is persisted: a new leader recovers the progress from the catalog and the log.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -40,13 +40,15 @@ const NOTICE_DELAY: Duration = Duration::from_millis(300);
 /// Maximum time to wait for all nodes to learn of a split.
 const NOTICE_MAX: Duration = Duration::from_secs(3);
 
-/// A leader's state for ending its range.
+/// A replica's state for ending its range.
 #[derive(Default)]
 pub(crate) struct SplitState {
     /// The catalog epoch and time at which the leader learned of the end, and when all nodes knew of it.
     noticed: Mutex<Option<Notice>>,
     /// Set while the leader throttles the range's writes, so that its flushes catch up before the end.
     pub(crate) is_draining: AtomicBool,
+    /// The rounds left for the task that prefetches for the final flush, or 0 if none is running.
+    pub(crate) prefetch_rounds: AtomicUsize,
 }
 
 #[derive(Clone, Copy)]

@@ -25,6 +25,15 @@ use super::store::{SharedState, StopMode};
 use super::view::{META, MetaKind, meta_key};
 use crate::disk::{NextStep, Worker};
 
+/// Whether a split waits for a flush.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Urgency {
+    /// The flush waits for compaction, and minimizes the bytes written in the long run.
+    Normal,
+    /// The flush goes first, and leaves as much work as possible to compaction.
+    Urgent,
+}
+
 /// Flushes one file.
 pub(super) struct Flusher {
     pub(super) file: Arc<EngineFile>,
@@ -71,23 +80,26 @@ impl Flusher {
     fn round(&mut self, run_maintenance: bool) -> Result<bool, EngineError> {
         let (file, common) = (&*self.file, &*self.common);
         if !run_maintenance {
-            return flush(file, common);
+            return flush(file, Urgency::Normal, common);
         }
-        let is_urgent = file.take_urgent_flush();
-        let has_compacted = !is_urgent && self.compactor.step(file, &common.options)?;
-        if !is_urgent && self.compactor.is_behind() {
+        if file.take_urgent_flush() {
+            flush(file, Urgency::Urgent, common)?;
+            return Ok(true);
+        }
+        let has_compacted = self.compactor.step(file, &common.options)?;
+        if self.compactor.is_behind() {
             return Ok(true);
         }
         // Run both each round, so that continuous flushes do not starve index builds.
-        if flush(file, common)? | index::step(file, common)? {
+        if flush(file, Urgency::Normal, common)? | index::step(file, common)? {
             return Ok(true);
         }
-        Ok(gc::step(file, common)? || has_compacted || is_urgent)
+        Ok(gc::step(file, common)? || has_compacted)
     }
 }
 
 /// Flushes frozen data of the file's ranges. Returns whether there was any.
-fn flush(file: &EngineFile, common: &SharedState) -> Result<bool, EngineError> {
+fn flush(file: &EngineFile, urgency: Urgency, common: &SharedState) -> Result<bool, EngineError> {
     let frozen = flush_selection::take_and_prefetch(file, common)?;
     if frozen.is_empty() {
         return Ok(false);
@@ -97,7 +109,7 @@ fn flush(file: &EngineFile, common: &SharedState) -> Result<bool, EngineError> {
     let open = frozen.into_iter().filter(|it| file.is_open(&it.range));
     let jobs: Vec<_> = open.filter_map(FrozenData::into_job).collect();
     if !jobs.is_empty() {
-        let (transaction, flush) = Flush::write(&writer, &jobs, common)?;
+        let (transaction, flush) = Flush::write(&writer, &jobs, urgency, common)?;
         flush.finish(writer.commit(transaction, &jobs)?);
     }
     Ok(true)
@@ -115,10 +127,11 @@ impl<'a> Flush<'a> {
     pub(super) fn write(
         writer: &Writer<'_>,
         jobs: &'a [FlushJob],
+        urgency: Urgency,
         common: &'a SharedState,
     ) -> Result<(WriteTransaction, Flush<'a>), EngineError> {
         let mut transaction = writer.begin()?;
-        let scattered = delta::select_jobs(&writer.view().rows, jobs, common)?;
+        let scattered = delta::select_jobs(&writer.view().rows, jobs, urgency, common)?;
         if !scattered.is_empty() {
             let memtables = scattered.iter().flat_map(|job| &job.tables);
             let rows = memtables.flat_map(|table| table.iter());

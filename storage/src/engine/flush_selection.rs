@@ -61,7 +61,7 @@ fn prefetch(taken: &[FrozenData], common: &SharedState) -> Result<bool, EngineEr
     let mut has_prefetched = false;
     for frozen in taken {
         if delta::should_prefetch(frozen, common)? {
-            delta::prefetch(frozen)?;
+            delta::prefetch(&frozen.tables, &frozen.view)?;
             has_prefetched = true;
         }
     }

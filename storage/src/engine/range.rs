@@ -161,7 +161,7 @@ impl State {
     }
 
     /// The layers numbered below `before`, oldest first.
-    fn tables_before(&self, before: u64) -> Vec<Arc<MemTable>> {
+    pub(super) fn tables_before(&self, before: u64) -> Vec<Arc<MemTable>> {
         let layers = self.layers.iter().filter(|layer| layer.number < before);
         layers.map(|layer| layer.table.clone()).collect()
     }

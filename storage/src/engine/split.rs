@@ -11,9 +11,10 @@ use quorate_types::planted::{Bug, is_planted};
 use redb::ReadableTable;
 
 use super::Position;
+use super::delta;
 use super::error::EngineError;
 use super::file::EngineFile;
-use super::flush::{Flush, Tables};
+use super::flush::{Flush, Tables, Urgency};
 use super::history::{HistoryKey, runs_through};
 use super::range::Range;
 use super::record::{self, Ancestor, RangeMeta};
@@ -58,6 +59,10 @@ impl RangeTable {
 
 fn end(engine: &Inner, range: &Arc<Range>, successors: &[Successor]) -> Result<(), EngineError> {
     let file: Arc<EngineFile> = engine.file_for(range.id);
+    // Before the lock, which other splits may need. A replica that lags can have seconds of reads left.
+    if let Some(frozen) = range.frozen_data() {
+        delta::prefetch(&frozen.tables, &frozen.view)?;
+    }
     let writer = file.writer()?;
     // A range that was just dropped may still hold frozen data, which must not be flushed.
     let job = range.flush_job().filter(|_| file.has_range(range.id));
@@ -80,7 +85,8 @@ fn end(engine: &Inner, range: &Arc<Range>, successors: &[Successor]) -> Result<(
         return Err(EngineError::Unflushed { range: range.id });
     }
     drop(state);
-    let (transaction, flush) = Flush::write(&writer, job.as_slice(), &engine.common)?;
+    let (transaction, flush) =
+        Flush::write(&writer, job.as_slice(), Urgency::Urgent, &engine.common)?;
     create_successors(
         &mut writer.tables(&transaction)?,
         range.id,

@@ -10,6 +10,7 @@ use redb::ReadableTableMetadata;
 
 use super::rows::RowSnapshot;
 use crate::engine::error::EngineError;
+use crate::engine::flush::Urgency;
 use crate::engine::memtable::MemTable;
 use crate::engine::pages::BLOCK_BYTES;
 use crate::engine::range::{FlushJob, FrozenData};
@@ -29,6 +30,8 @@ const ROWS_PER_RUN_OF_PASS: u64 = 1 << 14;
 const RUNS_GROWTH_MAX: usize = 3;
 /// Several ranges can share a run, so a range is prefetched if it has this fraction of a run's rows.
 const PREFETCH_ROWS_DIVISOR: usize = 16;
+/// An urgent flush starts a run for this fraction of the usual rows. Writing them in place takes longer.
+const URGENT_ROWS_DIVISOR: usize = 16;
 
 /// When flushes write delta runs, and how fast compaction empties them.
 #[derive(Clone, Copy, Debug)]
@@ -95,6 +98,7 @@ impl Engine {
 pub(in crate::engine) fn select_jobs<'a>(
     rows: &RowSnapshot,
     jobs: &'a [FlushJob],
+    urgency: Urgency,
     common: &SharedState,
 ) -> Result<Vec<&'a FlushJob>, EngineError> {
     let options = common.options.deltas.scaled_to(rows)?;
@@ -110,10 +114,12 @@ pub(in crate::engine) fn select_jobs<'a>(
     let candidates: Vec<_> = jobs.iter().filter(is_candidate).collect();
     // Each run makes compaction rewrite a share of all leaves. It must save at least that many.
     let leaves_per_run = rows.current.len()? / ROWS_PER_LEAF / runs_per_pass as u64;
-    let fills_run = |jobs: &[&FlushJob]| {
-        let total: usize = jobs.iter().map(|job| job.rows()).sum();
-        total >= options.run_rows_min && total as u64 >= leaves_per_run
+    let rows_min = match urgency {
+        Urgency::Normal => leaves_per_run.max(options.run_rows_min as u64),
+        Urgency::Urgent => options.run_rows_min.div_ceil(URGENT_ROWS_DIVISOR) as u64,
     };
+    let fills_run =
+        |jobs: &[&FlushJob]| jobs.iter().map(|job| job.rows() as u64).sum::<u64>() >= rows_min;
     let is_enabled = common.delta_runs_enabled.load(Ordering::Relaxed);
     if !is_enabled || rows.runs().len() >= options.runs_max() || !fills_run(&candidates) {
         return Ok(Vec::new());

@@ -8,12 +8,17 @@
 //! keys in the file, and those keys are not prefetched. An import discards the memtable.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
 use crate::engine::error::EngineError;
-use crate::engine::range::FrozenData;
+use crate::engine::memtable::MemTable;
+use crate::engine::table::RangeTable;
+use crate::engine::view::FileView;
 
 /// The prefetched records of a memtable take at most its own size divided by this.
 const MEMORY_DIVISOR: usize = 2;
+/// [`RangeTable::prefetch`] leaves fewer rows than this to the flush. Each memtable makes reads slower.
+const ROWS_MIN: usize = 32;
 
 /// What the file holds for a key immediately before its memtable is flushed.
 #[derive(Debug, PartialEq, Eq)]
@@ -25,10 +30,39 @@ pub(in crate::engine) enum StoredRecord {
     Unknown,
 }
 
-/// Stores the previous records in each memtable that does not have them yet.
-pub(in crate::engine) fn prefetch(frozen: &FrozenData) -> Result<(), EngineError> {
+impl RangeTable {
+    /// Reads the records that the unflushed writes replace, on a background thread, so that their flush
+    /// does not wait for the disk. Unlike a flush, this does not wait for the file's other ranges. Does
+    /// nothing if there are few new writes since the last call.
+    ///
+    /// # Errors
+    /// As [`RangeTable::get`].
+    pub async fn prefetch(&self) -> Result<(), EngineError> {
+        let (tables, view) = {
+            let mut state = self.range.state.write();
+            if state.active.len() >= ROWS_MIN {
+                state.rotate_memtable();
+            }
+            (state.tables_before(u64::MAX), state.view.clone())
+        };
+        let pending = tables.iter().filter(|it| it.stored_records.get().is_none());
+        if pending.map(|table| table.len()).sum::<usize>() < ROWS_MIN {
+            return Ok(());
+        }
+        let engine = &self.engine;
+        let done = engine.run_in_background("engine-prefetch", move || prefetch(&tables, &view));
+        engine.fail_on_fatal(done.await)
+    }
+}
+
+/// Stores the previous records in each memtable that does not have them yet. `tables` are a range's oldest
+/// memtables, oldest first, and `view` is the file below them.
+pub(in crate::engine) fn prefetch(
+    tables: &[Arc<MemTable>],
+    view: &FileView,
+) -> Result<(), EngineError> {
     let mut older_keys: HashSet<&[u8]> = HashSet::new();
-    for (at, table) in frozen.tables.iter().enumerate() {
+    for (at, table) in tables.iter().enumerate() {
         if table.stored_records.get().is_none() {
             let mut bytes_left = table.bytes() / MEMORY_DIVISOR;
             let mut records = Vec::with_capacity(table.len());
@@ -37,7 +71,7 @@ pub(in crate::engine) fn prefetch(frozen: &FrozenData) -> Result<(), EngineError
                     records.push(StoredRecord::Unknown);
                     continue;
                 }
-                records.push(match frozen.view.rows.get(key)? {
+                records.push(match view.rows.get(key)? {
                     None => StoredRecord::Absent,
                     Some(record) if record.value().len() <= bytes_left => {
                         bytes_left -= record.value().len();
@@ -49,7 +83,7 @@ pub(in crate::engine) fn prefetch(frozen: &FrozenData) -> Result<(), EngineError
             }
             table.stored_records.get_or_init(|| records);
         }
-        if at + 1 < frozen.tables.len() {
+        if at + 1 < tables.len() {
             older_keys.extend(table.iter().map(|(key, _)| &key[..]));
         }
     }
