@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::clock_offsets::ClockEstimate;
 use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
@@ -15,8 +14,6 @@ use quorate_cluster::transport::Class;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::internal::{Command, Expire, command, expire};
-use quorate_storage::log::GroupLog;
-use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId, Revision, Task, Timestamp};
 use tokio::time::Instant;
 
@@ -24,6 +21,7 @@ use crate::consensus::pace;
 use crate::group::Group;
 use crate::node::Inner;
 use crate::node::alarms::AlarmSubject;
+use crate::node::log_compaction::LogSize;
 use crate::node::write_pauses::WritePauses;
 
 /// Heartbeats between updates of the peer gauges.
@@ -54,9 +52,6 @@ const TICKING_GROUPS_MAX: usize = 128;
 /// Scans of all groups slow down by one interval for every this many groups.
 const GROUPS_PER_STRIDE: usize = 1_000;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Factor by which more log is retained for followers that are alive but lagging.
-const LAGGING_RETENTION_FACTOR: u64 = 4;
 
 /// The state that maintenance keeps per group between rounds.
 #[derive(Debug)]
@@ -245,7 +240,10 @@ impl Inner {
     }
 
     /// `is_wanted` must not take locks, because the groups lock is held.
-    fn groups_where(&self, is_wanted: impl Fn(RangeId, &Group) -> bool) -> Vec<Arc<Group>> {
+    pub(super) fn groups_where(
+        &self,
+        is_wanted: impl Fn(RangeId, &Group) -> bool,
+    ) -> Vec<Arc<Group>> {
         let groups = self.groups.read();
         let wanted = groups
             .iter()
@@ -265,8 +263,9 @@ impl Inner {
                         .get(&range)
                         .is_some_and(|activity| activity.quiesce.is_some())
             });
+            let log_size = self.log_size();
             for group in due {
-                self.maintain_group(&group, &mut activity).await;
+                self.maintain_group(&group, &mut activity, log_size).await;
             }
             activity.retain(|range, _| self.groups.read().contains_key(range));
         }
@@ -302,6 +301,7 @@ impl Inner {
         self: &Arc<Self>,
         group: &Arc<Group>,
         activity: &mut BTreeMap<RangeId, GroupActivity>,
+        log_size: LogSize,
     ) {
         self.wake_if_leaderless(group);
         // An ended range only serves its log to replicas that have not reached the end.
@@ -335,7 +335,7 @@ impl Inner {
             group.flush().await;
         }
         if !self.is_log_held(group) {
-            self.purge(group, known).await;
+            self.compact_log(group, &mut known.snapshot, log_size).await;
         }
         group.shared.feed.free_if_unused(Instant::now());
         // Track pauses on followers too: any of them may be the leader when the floor advances.
@@ -353,50 +353,6 @@ impl Inner {
         } else {
             group.pace.set_idle(false);
         }
-    }
-
-    /// Log compaction: purges entries whose effects the engine has flushed.
-    async fn purge(&self, group: &Group, activity: &mut GroupActivity) {
-        let durable = if is_planted(Bug::PurgeBeforeFlush) {
-            group.applied().index
-        } else {
-            group.shared.table.durable().map_or(0, |p| p.index)
-        };
-        let log = self.log.group(group.range.0);
-        let is_large = log.bytes_between(0, durable) >= self.options.purge_bytes;
-        if durable < activity.snapshot.saturating_add(self.options.purge_entries) && !is_large {
-            return;
-        }
-        let trigger = group.raft.trigger();
-        if durable > activity.snapshot && trigger.snapshot().await.is_err() {
-            return;
-        }
-        activity.snapshot = durable;
-        // Purge up to the last snapshot, minus the entries retained for lagging followers.
-        let kept = self.options.retained_entries;
-        let first = log.first_within(durable, self.options.retained_bytes);
-        let upto = durable.saturating_sub(kept).max(first.saturating_sub(1));
-        let upto = upto.min(self.lowest_match_index(group, &log, durable));
-        if let Err(error) = trigger.purge_log(upto).await {
-            tracing::debug!(range = %group.range, %error, "failed to purge log");
-        }
-    }
-
-    /// The lowest match index among live followers, ignoring those that are far behind.
-    fn lowest_match_index(&self, group: &Group, log: &GroupLog, durable: u64) -> u64 {
-        let oldest_retained = log.first_within(
-            durable,
-            self.options.retained_bytes * LAGGING_RETENTION_FACTOR,
-        );
-        let metrics = group.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let followers = metrics.replication.iter().flatten();
-        let live = followers.filter(|(id, _)| self.inbound.is_alive(node_of(**id)));
-        let matched = live.map(|(_, upto)| upto.as_ref().map_or(0, |id| id.index));
-        matched
-            .filter(|upto| *upto >= oldest_retained)
-            .min()
-            .unwrap_or(u64::MAX)
     }
 
     /// Proposes deleting values that have expired according to a majority of clocks. Apply checks again,

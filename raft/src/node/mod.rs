@@ -12,6 +12,7 @@ pub(crate) mod disks;
 pub(crate) mod dispatch;
 pub(crate) mod group_failure;
 mod health;
+mod log_compaction;
 pub(crate) mod maintenance;
 mod quiescence;
 mod rebalance;
@@ -129,7 +130,7 @@ pub struct RaftNodeOptions {
     /// Entries retained by compaction, so that a lagging or restarting follower does not need a snapshot.
     pub retained_entries: u64,
     /// Log size in bytes at which a range is flushed and its log compacted, regardless of the entry count.
-    /// This bounds the replay at startup.
+    /// This bounds the replay at startup. While all nodes are up, the logs of all ranges share twice as much.
     pub purge_bytes: u64,
     /// Bytes retained by compaction, if that is less than `retained_entries`.
     pub retained_bytes: u64,

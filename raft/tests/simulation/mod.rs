@@ -21,6 +21,7 @@ mod high_latency;
 mod history;
 mod leases;
 mod liveness;
+mod log_budget;
 mod partition;
 mod power;
 mod quiescence;

@@ -1,0 +1,119 @@
+//! Raft log compaction: purges the entries whose effects the engine has flushed.
+//!
+//! Each range retains recent entries, so that a follower that was down can catch up without a snapshot. While
+//! all nodes are up, the ranges of a node also share one budget. Otherwise the WAL would grow with every
+//! split, and each new segment is written twice, because it must be filled with zeros first.
+
+use openraft::async_runtime::WatchReceiver;
+use quorate_cluster::replica_ids::node_of;
+use quorate_storage::log::GroupLog;
+use quorate_types::planted::{Bug, is_planted};
+
+use crate::group::Group;
+use crate::node::Inner;
+
+/// Factor by which more log is retained for followers that are alive but lagging.
+const LAGGING_RETENTION_FACTOR: u64 = 4;
+/// The budget of all ranges, as a multiple of one range's limit.
+const BUDGET_FACTOR: u64 = 2;
+/// A range that uses less than the budget divided by this is not compacted to meet it.
+const BUDGET_SHARE_DIVISOR: u64 = 1024;
+
+/// The size of a node's logs, relative to their shared budget.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LogSize {
+    /// Only the limits of each range apply.
+    Acceptable,
+    /// Each range purges the older half of its flushed entries.
+    OverBudget,
+}
+
+impl Inner {
+    fn log_budget_bytes(&self) -> u64 {
+        self.options.purge_bytes.saturating_mul(BUDGET_FACTOR)
+    }
+
+    /// Compares the logs with the budget. It does not apply while a peer is down or has just returned.
+    pub(super) fn log_size(&self) -> LogSize {
+        let budget = self.log_budget_bytes();
+        let live_bytes = || -> u64 {
+            let groups = self.groups_where(|_, _| true).into_iter();
+            let logs = groups.filter(|group| !group.has_ended());
+            let logs = logs.map(|group| self.log.group(group.range.0));
+            logs.map(|log| log.bytes_between(0, u64::MAX)).sum()
+        };
+        let is_up = |peer| self.inbound.is_stably_connected(peer);
+        // The first condition avoids a scan of all groups.
+        if self.log.stats().segments * self.log.options().large_segment_bytes > budget
+            && self.peers().into_iter().all(is_up)
+            && live_bytes() > budget
+        {
+            LogSize::OverBudget
+        } else {
+            LogSize::Acceptable
+        }
+    }
+
+    /// Purges a range's log if it is due. `snapshot` is the index of its last snapshot, and is updated.
+    pub(super) async fn compact_log(&self, group: &Group, snapshot: &mut u64, size: LogSize) {
+        let durable = if is_planted(Bug::PurgeBeforeFlush) {
+            group.applied().index
+        } else {
+            group.shared.table.durable().map_or(0, |p| p.index)
+        };
+        let log = self.log.group(group.range.0);
+        let flushed_bytes = log.bytes_between(0, durable);
+        let must_halve = size == LogSize::OverBudget
+            && flushed_bytes > self.log_budget_bytes() / BUDGET_SHARE_DIVISOR
+            && !has_follower_behind_log(group, &log);
+        let retained_bytes = if must_halve {
+            self.options.retained_bytes.min(flushed_bytes / 2)
+        } else if flushed_bytes >= self.options.purge_bytes
+            || durable >= snapshot.saturating_add(self.options.purge_entries)
+        {
+            self.options.retained_bytes
+        } else {
+            return;
+        };
+        let trigger = group.raft.trigger();
+        if durable > *snapshot && trigger.snapshot().await.is_err() {
+            return;
+        }
+        *snapshot = durable;
+        // Purge up to the last snapshot, minus the entries retained for lagging followers.
+        let kept = self.options.retained_entries;
+        let first = log.first_within(durable, retained_bytes);
+        let upto = durable.saturating_sub(kept).max(first.saturating_sub(1));
+        let upto = upto.min(self.lowest_match_index(group, &log, durable));
+        if let Err(error) = trigger.purge_log(upto).await {
+            tracing::debug!(range = %group.range, %error, "failed to purge log");
+        }
+    }
+
+    /// The lowest match index among live followers, ignoring those that are far behind.
+    fn lowest_match_index(&self, group: &Group, log: &GroupLog, durable: u64) -> u64 {
+        let oldest_retained = log.first_within(
+            durable,
+            self.options.retained_bytes * LAGGING_RETENTION_FACTOR,
+        );
+        let metrics = group.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let followers = metrics.replication.iter().flatten();
+        let live = followers.filter(|(id, _)| self.inbound.is_alive(node_of(**id)));
+        let matched = live.map(|(_, upto)| upto.as_ref().map_or(0, |id| id.index));
+        matched
+            .filter(|upto| *upto >= oldest_retained)
+            .min()
+            .unwrap_or(u64::MAX)
+    }
+}
+
+/// Whether this replica leads a follower or learner that may need a snapshot. A transfer takes long, and the
+/// follower then needs all entries since its start.
+fn has_follower_behind_log(group: &Group, log: &GroupLog) -> bool {
+    let purged = log.purged().map(|id| id.index);
+    let metrics = group.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let mut followers = metrics.replication.iter().flatten();
+    followers.any(|(_, matched)| matched.is_none_or(|id| Some(id.index) < purged))
+}
