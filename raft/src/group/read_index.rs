@@ -5,6 +5,8 @@
 //!
 //! A follower's request is itself a confirmation: it is sent after the follower's reads arrived, and states
 //! that the follower has not voted in a later term. With up to three voters, the leader needs no other.
+//!
+//! While the leader has applied its whole log, the read index is the log's end, and openraft is not involved.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,9 +25,10 @@ use quorate_cluster::transport::{Calls, Class};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::append_response::Kind;
 use quorate_proto::internal::envelope::Body;
+use quorate_storage::log::GroupLog;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use crate::consensus::network::ReplicationState;
 use crate::consensus::pace::Pace;
@@ -79,6 +82,10 @@ struct LeaderState {
 }
 
 impl LeaderState {
+    fn term(&self) -> u64 {
+        vote_to_wire(&self.vote).term
+    }
+
     fn is_majority(&self, members: &BTreeSet<u64>) -> bool {
         let mut sets = self.voters.iter();
         sets.all(|voters| voters.intersection(members).count() * 2 > voters.len())
@@ -86,8 +93,7 @@ impl LeaderState {
 
     /// Whether this leader, whose member ID is `id`, and the sender of `request` are a majority in its term.
     fn is_confirmed_by(&self, id: u64, request: &wire::ReadIndexRequest) -> bool {
-        request.voted_term == vote_to_wire(&self.vote).term
-            && self.is_majority(&BTreeSet::from([id, request.member]))
+        request.voted_term == self.term() && self.is_majority(&BTreeSet::from([id, request.member]))
     }
 }
 
@@ -99,6 +105,29 @@ pub(crate) struct Member {
     /// The highest term that it has stored a vote for. It is raised before the vote is granted, whereas
     /// openraft's metrics can lag.
     pub(crate) voted_term: Arc<AtomicU64>,
+    /// Its Raft log.
+    pub(crate) log: GroupLog,
+    /// How far it has applied that log.
+    pub(crate) applied: watch::Receiver<AppliedState>,
+}
+
+impl Member {
+    /// The read index of the leader of `term`, if this member is that leader and has applied its whole log.
+    ///
+    /// A leader's log has all committed entries. The term check is this member's own part of the majority
+    /// that confirms the leader, so call this after the reads have arrived.
+    fn idle_read_index(&self, term: u64) -> Option<Barrier> {
+        let last = self.log.last()?;
+        let is_applied = {
+            let applied = self.applied.borrow();
+            (applied.term, applied.index) == (last.term, last.index)
+        };
+        let is_current = last.term == term && self.voted_term.load(Ordering::Acquire) == term;
+        (is_applied && is_current).then_some(Barrier {
+            term,
+            read_index: last.index,
+        })
+    }
 }
 
 /// The rounds of one group.
@@ -112,10 +141,7 @@ struct Inner {
     raft: RangeRaft,
     calls: Arc<Calls>,
     range: RangeId,
-    /// This replica's Raft member ID.
-    id: u64,
-    /// See [`Member::voted_term`].
-    voted_term: Arc<AtomicU64>,
+    member: Member,
     pace: Arc<Pace>,
     replication: Arc<ReplicationState>,
     state: Mutex<State>,
@@ -135,7 +161,7 @@ impl ReadRounds {
         raft: RangeRaft,
         calls: Arc<Calls>,
         range: RangeId,
-        Member { id, voted_term }: Member,
+        member: Member,
         pace: Arc<Pace>,
         replication: Arc<ReplicationState>,
         clock: Arc<NodeClock>,
@@ -145,8 +171,7 @@ impl ReadRounds {
                 raft,
                 calls,
                 range,
-                id,
-                voted_term,
+                member,
                 pace,
                 replication,
                 state: Mutex::default(),
@@ -193,7 +218,7 @@ impl ReadRounds {
             .server_metrics()
             .borrow_watched()
             .current_leader;
-        if leader != Some(self.inner.id) {
+        if leader != Some(self.inner.member.id) {
             return Err(ReadError::NotLeader {
                 hint: leader.map(node_of),
             });
@@ -242,7 +267,9 @@ impl Inner {
     async fn confirm(&self) -> Result<Barrier, ReadError> {
         let leader = self.raft.server_metrics().borrow_watched().current_leader;
         match leader {
-            Some(leader) if leader != self.id => self.confirm_via_leader(node_of(leader)).await,
+            Some(leader) if leader != self.member.id => {
+                self.confirm_via_leader(node_of(leader)).await
+            }
             Some(_) | None => self.confirm_as_leader().await,
         }
     }
@@ -259,14 +286,14 @@ impl Inner {
             tokio::select! {
                 biased;
                 result = round => result.unwrap_or(Err(ReadError::NoMajority)),
-                hint = leader_calls::next_leader(&self.raft, node_of(self.id)) => {
+                hint = leader_calls::next_leader(&self.raft, node_of(self.member.id)) => {
                     Err(ReadError::NotLeader { hint })
                 }
             }
         };
         if FaultyLeases::are_planted() {
             self.faulty_leases
-                .wrap_round(&self.raft, self.id, round)
+                .wrap_round(&self.raft, self.member.id, round)
                 .await
         } else {
             round.await
@@ -279,8 +306,11 @@ impl Inner {
             return None;
         }
         let leader_state = self.leader_state()?;
-        if !leader_state.is_confirmed_by(self.id, request) {
+        if !leader_state.is_confirmed_by(self.member.id, request) {
             return None;
+        }
+        if let Some(barrier) = self.member.idle_read_index(leader_state.term()) {
+            return Some(barrier);
         }
         // This policy sends no message. Safety does not depend on its lease.
         let read = self.raft.get_read_log_id(ReadPolicy::LeaseRead).await;
@@ -289,8 +319,20 @@ impl Inner {
         (self.leader_state()? == leader_state).then(|| Barrier::at(read.log_id()))
     }
 
+    /// One attempt of a leader that has applied its whole log. It is not repeated, because openraft must
+    /// learn if the leader was deposed.
+    async fn idle_round(&self) -> Option<Barrier> {
+        let leader_state = self.leader_state()?;
+        let barrier = self.member.idle_read_index(leader_state.term())?;
+        let is_confirmed = is_planted(Bug::LeaseReads) || self.is_confirmed(&leader_state).await;
+        (is_confirmed && self.leader_state()? == leader_state).then_some(barrier)
+    }
+
     /// Retries until a majority has responded, as long as this node is the leader.
     async fn round(&self) -> Result<Barrier, ReadError> {
+        if let Some(barrier) = self.idle_round().await {
+            return Ok(barrier);
+        }
         loop {
             let leader_state = self.leader_state();
             let (barrier, is_confirmed) = futures::join!(self.read_index(), async {
@@ -320,7 +362,7 @@ impl Inner {
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         // The metrics show the vote on disk, which a new leader marks as committed only afterwards.
-        let is_leader = metrics.current_leader == Some(self.id) && metrics.vote.committed;
+        let is_leader = metrics.current_leader == Some(self.member.id) && metrics.vote.committed;
         let is_transferring = self.transfer_term.load(Ordering::Relaxed) == metrics.current_term;
         (is_leader && !is_transferring).then(|| LeaderState {
             vote: metrics.vote,
@@ -361,7 +403,7 @@ impl Inner {
         let voters: BTreeSet<u64> = leader_state.voters.iter().flatten().copied().collect();
         let mut responses: FuturesUnordered<_> = voters
             .into_iter()
-            .filter(|id| *id != self.id)
+            .filter(|id| *id != self.member.id)
             .map(|voter| {
                 let to = (node_of(voter), generation_of(voter));
                 let (class, body) = (Class::Consensus, Body::Append(append.clone()));
@@ -371,7 +413,7 @@ impl Inner {
                 async move { (voter, response.await) }
             })
             .collect();
-        let mut confirmed = BTreeSet::from([self.id]);
+        let mut confirmed = BTreeSet::from([self.member.id]);
         while !leader_state.is_majority(&confirmed) {
             match responses.next().await {
                 Some((voter, Ok(Body::AppendResponse(response))))
@@ -393,8 +435,8 @@ impl Inner {
         }
         let group = (&self.raft, &*self.calls, self.range);
         let request = Body::ReadIndex(wire::ReadIndexRequest {
-            member: self.id,
-            voted_term: self.voted_term.load(Ordering::Acquire),
+            member: self.member.id,
+            voted_term: self.member.voted_term.load(Ordering::Acquire),
         });
         let response = leader_calls::call_leader(group, leader, request, self.timeout()).await?;
         let wire::LogId {
@@ -407,7 +449,49 @@ impl Inner {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::path::Path;
+
+    use bytes::Bytes;
+    use quorate_storage::disk::SimDisk;
+    use quorate_storage::log::{LogEntry, LogIdentity, LogOptions, NodeLog};
+
     use super::*;
+
+    #[tokio::test]
+    async fn the_log_end_is_the_read_index_only_for_an_idle_and_current_leader() {
+        let identity = LogIdentity {
+            cluster: [0; 16],
+            node: 1,
+        };
+        let (disk, options) = (Arc::new(SimDisk::new()), LogOptions::small(64 << 10));
+        let log = NodeLog::open(disk, Path::new("/log"), identity, options).unwrap();
+        let entry = LogEntry {
+            term: 7,
+            index: 5,
+            payload: Bytes::new(),
+        };
+        log.group(1).append(vec![entry], Box::new(drop));
+        let read_index = |term, voted_term, (applied_term, index)| {
+            let applied = watch::Sender::new(AppliedState {
+                term: applied_term,
+                index,
+                ..AppliedState::default()
+            });
+            let member = Member {
+                id: 1,
+                voted_term: Arc::new(AtomicU64::new(voted_term)),
+                log: log.group(1),
+                applied: applied.subscribe(),
+            };
+            member.idle_read_index(term).map(|it| it.read_index)
+        };
+        assert_eq!(read_index(7, 7, (7, 5)), Some(5));
+        assert_eq!(read_index(7, 7, (7, 4)), None, "an entry is not applied");
+        assert_eq!(read_index(7, 8, (7, 5)), None, "it has voted since");
+        assert_eq!(read_index(8, 8, (7, 5)), None, "its term has no entry");
+    }
 
     #[test]
     fn a_request_confirms_the_leader_only_if_the_two_are_a_majority() {

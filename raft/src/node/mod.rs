@@ -699,6 +699,8 @@ impl Inner {
             Member {
                 id,
                 voted_term: voted_term.clone(),
+                log: self.log.group(range.0),
+                applied: shared.applied.subscribe(),
             },
             pace.clone(),
             Arc::clone(&replication),
