@@ -22,12 +22,14 @@ from harness.load import Load
 Setup = Callable[[Cluster], Callable[[], float]]
 
 
-def native(seconds: float, level: str, options: str, cluster: Cluster) -> Callable[[], float]:
-    """Prepares puts into a new keyspace with these options."""
+def native(
+    seconds: float, level: str, options: str, cluster: Cluster, *, depth: int = Load.depth
+) -> Callable[[], float]:
+    """Prepares puts into a new keyspace with these options, with `depth` requests in flight."""
     cluster.create("profile", *options.split())
     # Let the new ranges settle after their elections.
     time.sleep(seconds / 2)
-    load = Load(seconds, keyspace="profile", level=level, warmup=False)
+    load = Load(seconds, keyspace="profile", level=level, depth=depth, warmup=False)
     return lambda: load.run(cluster).requests
 
 
@@ -61,6 +63,7 @@ def main() -> None:
     setups: dict[str, Setup] = {
         "one range": partial(puts, "linearizable", "--split by-hand"),
         "`hash(16)`": partial(puts, "linearizable", "--partitioning hash(16)"),
+        "the same, 512 in flight": partial(puts, "linearizable", "--partitioning hash(16)", depth=512),
         "`hash(256)`": partial(puts, "linearizable", "--partitioning hash(256)"),
         "`mixed`, `eventual:one`": partial(puts, "eventual:one", "--mode mixed"),
         "`eventual`, `eventual:one`": partial(puts, "eventual:one", "--mode eventual"),

@@ -7,6 +7,7 @@ import statistics
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -29,6 +30,8 @@ JOIN_RANGES = 16
 JOINED_SHARE = 0.8
 # The batches that `put_floor` replicates at a time. It is slower with two or eight.
 FLOOR_WINDOW = 1
+APPENDS_SENT = "quorate_raft_appends_sent_total"
+ENTRIES_SENT = "quorate_raft_entries_sent_total"
 
 
 def eventual_puts(server: str, settings: Settings) -> Figures:
@@ -74,14 +77,28 @@ def many_ranges(server: str, settings: Settings) -> Figures:
             # Let the new ranges settle after their elections.
             time.sleep(settings.seconds / 2)
             load = Load(settings.seconds, keyspace="ranges")
-            results = {partitioning: load.run(cluster)}
+            loads = {partitioning: load}
             if partitioning != "ordered":
                 # Twice the requests form larger batches, as a better batching policy would.
-                results[f"{partitioning}, doubled"] = replace(load, depth=2 * load.depth).run(cluster)
-        for name, result in results.items():
-            figures[name] = result.per_second
-            figures["errors"] += result.errors
+                loads[f"{partitioning}, doubled"] = replace(load, depth=2 * load.depth)
+            for name, one in loads.items():
+                before = _replication_counts(cluster)
+                result = one.run(cluster)
+                sent = _replication_counts(cluster) - before
+                figures[name] = result.per_second
+                figures["errors"] += result.errors
+                if sent[APPENDS_SENT]:
+                    figures[f"{name}, batch"] = sent[ENTRIES_SENT] / sent[APPENDS_SENT]
     return figures
+
+
+def _replication_counts(cluster: Cluster) -> Counter[str]:
+    """Sums the nodes' replication counters. Earlier releases do not have them."""
+    counts: Counter[str] = Counter()
+    for name, value in cluster.metrics():
+        if name in (APPENDS_SENT, ENTRIES_SENT):
+            counts[name] += int(value)
+    return counts
 
 
 def write_amplification(server: str, settings: Settings) -> Figures:

@@ -314,6 +314,16 @@ pub(super) const METRICS: &[(Kind, &str, &str)] = &[
         "Bytes sent to other nodes.",
     ),
     (
+        Counter,
+        "quorate_raft_appends_sent_total",
+        "AppendEntries requests with log entries that leaders sent to followers.",
+    ),
+    (
+        Counter,
+        "quorate_raft_entries_sent_total",
+        "Log entries in those requests.",
+    ),
+    (
         Gauge,
         "quorate_resident_memory_bytes",
         "Resident memory of the process, in bytes.",

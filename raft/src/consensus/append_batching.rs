@@ -16,6 +16,7 @@ use std::task::{Context, Poll};
 use futures::Stream;
 use futures::future::BoxFuture;
 use futures::task::AtomicWaker;
+use metrics::Counter;
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::Sleep;
 
@@ -134,6 +135,8 @@ pub(crate) struct PacedAppends<S> {
     /// Timer started by the last request with entries.
     delay: Option<Pin<Box<Sleep>>>,
     congestion: Arc<Congestion>,
+    appends_sent: Counter,
+    entries_sent: Counter,
 }
 
 #[derive(Default)]
@@ -159,6 +162,8 @@ impl<S: Stream<Item = Request> + Unpin> PacedAppends<S> {
             in_flight: Arc::default(),
             delay: None,
             congestion,
+            appends_sent: metrics::counter!("quorate_raft_appends_sent_total"),
+            entries_sent: metrics::counter!("quorate_raft_entries_sent_total"),
         }
     }
 
@@ -185,6 +190,8 @@ impl<S: Stream<Item = Request> + Unpin> Stream for PacedAppends<S> {
             if request.entries.is_empty() {
                 return Some((request, None));
             }
+            this.appends_sent.increment(1);
+            this.entries_sent.increment(request.entries.len() as u64);
             this.in_flight.appends.fetch_add(1, Ordering::AcqRel);
             this.delay = Some(Box::pin(tokio::time::sleep(
                 this.congestion.entries_delay(),
