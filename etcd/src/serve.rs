@@ -11,7 +11,8 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use quorate_gateway::Gateway;
 use quorate_gateway::access::middleware::AuthMiddleware;
 use quorate_gateway::request::handler::{Handler, Services};
-use quorate_gateway::server::grpc::{ServeError, serve_handler, watch_health};
+use quorate_gateway::server::grpc::{ServeError, watch_health};
+use quorate_gateway::server::http::{HttpVersions, serve_handler};
 use quorate_gateway::server::secure::Listener;
 use quorate_gateway::server::unsent::count_unsent;
 use quorate_proto::etcd::etcdserverpb::auth_server::AuthServer;
@@ -63,7 +64,7 @@ pub const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 ///
-/// [`ServeError::Transport`], [`ServeError::Descriptors`].
+/// [`ServeError::Descriptors`].
 pub fn serve_etcd(
     gateway: Gateway,
     options: EtcdOptions,
@@ -129,7 +130,8 @@ async fn serve(
         if is_grpc { &grpc } else { &pages }.run(request)
     });
     let handler = handler.map_response(count_unsent(&admission));
-    serve_handler("etcd", handler, true, listener, stopped).await
+    serve_handler("etcd", handler, HttpVersions::Http1And2, listener, stopped).await;
+    Ok(())
 }
 
 /// Keeps the gRPC health service up to date. As in etcd, it reports only the whole server (the empty service

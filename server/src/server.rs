@@ -376,10 +376,7 @@ async fn serve(
         () = signals.wait(options.stdin_watch) => Ok(ExitReason::Stopped),
         failed = wait_for_disk_failure(&node.raft) => Err(failed),
         () = node.raft.wait_until_reset_needed() => Ok(ExitReason::OldCopy),
-        served = &mut serving => match served {
-            Ok(Err(error)) => Err(error.into()),
-            Ok(Ok(())) | Err(_) => Ok(ExitReason::Stopped),
-        },
+        _ = &mut serving => Ok(ExitReason::Stopped),
     };
     tracing::info!(target: LOG_TARGET, "stopping");
     // A node that restarts in place must not report a shutdown, or it would be killed for not exiting.

@@ -17,7 +17,6 @@ use http::Uri;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
-use tonic::transport::server::Connected;
 use tower_service::Service;
 
 /// Maximum bytes to buffer. Larger writes are not worth copying.
@@ -157,14 +156,6 @@ impl<T: AsyncRead + Unpin> AsyncRead for CoalescingStream<T> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.connection).poll_read(cx, buffer)
-    }
-}
-
-impl<T: Connected> Connected for CoalescingStream<T> {
-    type ConnectInfo = T::ConnectInfo;
-
-    fn connect_info(&self) -> T::ConnectInfo {
-        self.connection.connect_info()
     }
 }
 

@@ -47,7 +47,7 @@ def local_etcd(binary: str) -> Iterator[list[str]]:
 @contextmanager
 def local_put_floor(binary: str, window: int) -> Iterator[list[str]]:
     """Starts three nodes of `etcd/examples/put_floor` on free loopback ports, and yields their endpoints."""
-    leader, *ports = free_ports(NODES + 1)
+    ports = free_ports(NODES)
     endpoints = [f"127.0.0.1:{port}" for port in ports]
 
     def is_listening(port: int) -> bool:
@@ -55,8 +55,8 @@ def local_put_floor(binary: str, window: int) -> Iterator[list[str]]:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
     with tempfile.TemporaryDirectory(prefix="quorate-speed-") as directory, ExitStack() as stack:
-        for node, endpoint in enumerate(endpoints):
-            command = [binary, str(node), str(window), directory, endpoint, f"127.0.0.1:{leader}"]
+        for node in range(NODES):
+            command = [binary, str(node), str(window), directory, *endpoints]
             stack.enter_context(background(command))
         wait_until("put_floor to listen", lambda: all(map(is_listening, ports)), 30)
         yield endpoints

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
+use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::replica::Event;
@@ -14,7 +15,7 @@ const FILE_BYTES: u64 = 16 << 20;
 const PAGE_BYTES: usize = 4096;
 
 /// Creates the file and starts its writer, which reports [`Event::Synced`] for the batches sent to it.
-pub fn start(path: &Path, events: UnboundedSender<Event>) -> io::Result<Sender<Vec<u8>>> {
+pub fn start(path: &Path, events: UnboundedSender<Event>) -> io::Result<Sender<Bytes>> {
     let mut file = File::create_new(path)?;
     // Page by page: after a large write, Linux would write back large folios for every commit.
     for _ in (0..FILE_BYTES).step_by(PAGE_BYTES) {
@@ -28,12 +29,14 @@ pub fn start(path: &Path, events: UnboundedSender<Event>) -> io::Result<Sender<V
 
 fn write(
     file: &File,
-    batches: &Receiver<Vec<u8>>,
+    batches: &Receiver<Bytes>,
     events: &UnboundedSender<Event>,
 ) -> io::Result<()> {
     let mut offset = 0;
-    while let Ok(mut bytes) = batches.recv() {
-        let count = 1 + batches.try_iter().map(|more| bytes.extend(more)).count();
+    while let Ok(first) = batches.recv() {
+        let mut bytes = Vec::from(first);
+        let more = batches.try_iter();
+        let count = 1 + more.map(|batch| bytes.extend_from_slice(&batch)).count();
         file.write_all_at(&bytes, offset)?;
         file.sync_data()?;
         offset = (offset + bytes.len().next_multiple_of(PAGE_BYTES) as u64) % FILE_BYTES;

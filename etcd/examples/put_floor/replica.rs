@@ -1,26 +1,20 @@
-//! Replication from a fixed leader to two followers, over plain TCP. Everything is processed in order, so
-//! messages carry counts instead of IDs.
+//! Replication from a fixed leader to two followers. Everything is processed in order, so messages carry counts
+//! instead of IDs.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::mpsc::Sender;
-use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, BufWriter};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
+use bytes::Bytes;
+use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
 
-const NODES: usize = 3;
+use crate::network::{Message, Network};
+use crate::store::Store;
+
+/// The size of the cluster.
+pub const NODES: usize = 3;
 const LEADER: usize = 0;
-const LINK_BUFFER_BYTES: usize = 64 << 10;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-const CONNECT_PAUSE: Duration = Duration::from_millis(10);
-
-/// The connections to other nodes, by node number.
-type Links = BTreeMap<usize, BufWriter<OwnedWriteHalf>>;
 
 /// An input of a replica.
 pub enum Event {
@@ -32,85 +26,14 @@ pub enum Event {
     Received(usize, Message),
 }
 
-/// A message between the leader and a follower.
-#[derive(Default)]
-pub struct Message {
-    /// From a follower: the batches that it has synced. From the leader: the follower's committed puts.
-    completed: usize,
-    /// From a follower: the number of puts that it forwards in `payload`.
-    forwarded: usize,
-    /// Forwarded puts, or a batch for the follower's log.
-    payload: Vec<u8>,
-}
-
-/// On the leader, waits for both followers. On a follower, connects to the leader.
-pub async fn connect(
-    node: usize,
-    leader_address: &str,
-    events: &UnboundedSender<Event>,
-) -> io::Result<Links> {
-    let mut streams = Vec::new();
-    if node == LEADER {
-        let listener = TcpListener::bind(leader_address).await?;
-        for follower in 1..NODES {
-            streams.push((follower, listener.accept().await?.0));
-        }
-    } else {
-        let deadline = Instant::now() + CONNECT_TIMEOUT;
-        let stream = loop {
-            match TcpStream::connect(leader_address).await {
-                Err(_) if Instant::now() < deadline => sleep(CONNECT_PAUSE).await,
-                result => break result?,
-            }
-        };
-        streams.push((LEADER, stream));
-    }
-    let mut links = Links::new();
-    for (peer, stream) in streams {
-        stream.set_nodelay(true)?;
-        let (reader, writer) = stream.into_split();
-        tokio::spawn(receive(peer, reader, events.clone()));
-        links.insert(peer, BufWriter::with_capacity(LINK_BUFFER_BYTES, writer));
-    }
-    Ok(links)
-}
-
-async fn receive(
-    peer: usize,
-    reader: OwnedReadHalf,
-    events: UnboundedSender<Event>,
-) -> io::Result<()> {
-    let mut reader = BufReader::with_capacity(LINK_BUFFER_BYTES, reader);
-    loop {
-        let mut message = Message {
-            completed: reader.read_u64().await? as usize,
-            forwarded: reader.read_u64().await? as usize,
-            payload: vec![0; reader.read_u64().await? as usize],
-        };
-        reader.read_exact(&mut message.payload).await?;
-        let event = Event::Received(peer, message);
-        events.send(event).map_err(io::Error::other)?;
-    }
-}
-
-async fn send(link: &mut BufWriter<OwnedWriteHalf>, message: Message) -> io::Result<()> {
-    if message.completed == 0 && message.payload.is_empty() {
-        return Ok(());
-    }
-    for number in [message.completed, message.forwarded, message.payload.len()] {
-        link.write_u64(number as u64).await?;
-    }
-    link.write_all(&message.payload).await?;
-    link.flush().await
-}
-
 /// The state of one node.
 pub struct Replica {
     node: usize,
     /// The maximum number of uncommitted batches.
     window: usize,
-    log: Sender<Vec<u8>>,
-    links: Links,
+    log: Sender<Bytes>,
+    store: Store,
+    network: Network,
     /// The local clients that wait for a commit, oldest first.
     waiting: VecDeque<oneshot::Sender<()>>,
     /// The puts that were not replicated or forwarded yet, and how many of them each node received.
@@ -124,12 +47,19 @@ pub struct Replica {
 
 impl Replica {
     /// Creates a replica with an empty log.
-    pub fn new(node: usize, window: usize, log: Sender<Vec<u8>>, links: Links) -> Replica {
+    pub fn new(
+        node: usize,
+        window: usize,
+        log: Sender<Bytes>,
+        store: Store,
+        network: Network,
+    ) -> Replica {
         Replica {
             node,
             window,
             log,
-            links,
+            store,
+            network,
             waiting: VecDeque::new(),
             pending: Default::default(),
             uncommitted: VecDeque::new(),
@@ -140,13 +70,14 @@ impl Replica {
 
     /// Processes events until a connection or the log fails.
     pub async fn run(mut self, mut received: UnboundedReceiver<Event>) -> io::Result<()> {
+        self.network.await_peers().await;
         let mut events = Vec::new();
         while received.recv_many(&mut events, usize::MAX).await > 0 {
             events.drain(..).try_for_each(|event| self.handle(event))?;
             if self.node == LEADER {
-                self.replicate().await?;
+                self.replicate()?;
             } else {
-                self.report().await?;
+                self.report()?;
             }
         }
         Ok(())
@@ -166,18 +97,20 @@ impl Replica {
             }
             Event::Received(follower, message) => {
                 self.synced[follower] += message.completed;
-                self.pending.0.extend(message.payload);
+                self.pending.0.extend_from_slice(&message.payload);
                 self.pending.1[follower] += message.forwarded;
             }
         }
         Ok(())
     }
 
-    fn append(&self, batch: Vec<u8>) -> io::Result<()> {
+    /// Writes a batch to the log, and applies it while the log syncs.
+    fn append(&mut self, batch: Bytes) -> io::Result<()> {
         if batch.is_empty() {
             return Ok(());
         }
-        self.log.send(batch).map_err(io::Error::other)
+        self.log.send(batch.clone()).map_err(io::Error::other)?;
+        self.store.apply(batch)
     }
 
     fn respond(&mut self, puts: usize) {
@@ -188,7 +121,7 @@ impl Replica {
     }
 
     /// The leader commits the batches that a majority has synced, and starts the next one.
-    async fn replicate(&mut self) -> io::Result<()> {
+    fn replicate(&mut self) -> io::Result<()> {
         let mut synced = self.synced;
         synced.sort_unstable();
         let majority = synced[NODES / 2];
@@ -201,28 +134,27 @@ impl Replica {
             (batch, counts) = std::mem::take(&mut self.pending);
             self.uncommitted.push_back(counts);
         }
-        self.append(batch.clone())?;
-        for (follower, link) in &mut self.links {
+        let batch = Bytes::from(batch);
+        for follower in LEADER + 1..NODES {
             let message = Message {
-                completed: puts_of(*follower),
+                completed: puts_of(follower),
                 forwarded: 0,
                 payload: batch.clone(),
             };
-            send(link, message).await?;
+            self.network.send(follower, message)?;
         }
         self.respond(puts_of(LEADER));
-        Ok(())
+        self.append(batch)
     }
 
     /// A follower forwards its puts, and acknowledges the batches that it has synced.
-    async fn report(&mut self) -> io::Result<()> {
+    fn report(&mut self) -> io::Result<()> {
         let (payload, counts) = std::mem::take(&mut self.pending);
         let message = Message {
             completed: std::mem::take(&mut self.synced[self.node]),
             forwarded: counts[self.node],
-            payload,
+            payload: payload.into(),
         };
-        let link = self.links.get_mut(&LEADER).expect("a follower has a link");
-        send(link, message).await
+        self.network.send(LEADER, message)
     }
 }

@@ -81,7 +81,7 @@ pub fn without_response_time(timeout: Duration) -> Duration {
 }
 
 /// Parses digits and a unit, as defined by the gRPC-over-HTTP/2 specification.
-fn parse_header(text: &str) -> Option<Duration> {
+pub(crate) fn parse_header(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > TIMEOUT_DIGITS_MAX {
         return None;

@@ -71,7 +71,7 @@ impl fmt::Debug for Handler {
 
 type GrpcResult = Result<http::Response<tonic::body::Body>, Infallible>;
 
-/// Lets tonic's server and in-process clients call a handler.
+/// Lets in-process clients call a handler.
 impl<B> Service<http::Request<B>> for Handler
 where
     B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + 'static,

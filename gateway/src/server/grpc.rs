@@ -1,54 +1,35 @@
-//! The gRPC port: the gateway's services, and the server with all transport limits set.
+//! The gRPC port: the gateway's services, and its health status.
 //!
 //! The code that assembles a node opens the sockets, and adds other crates' services to the same port.
 
 use std::time::Duration;
 
 use axum::response::Response as AxumResponse;
-use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use quorate_proto::v1::access_server::AccessServer;
 use quorate_proto::v1::kv_server::KvServer;
 use quorate_proto::v1::lease_server::LeaseServer;
 use quorate_proto::v1::watch_server::WatchServer;
-use quorate_tls::CoalescingStream;
 use quorate_types::limits::MESSAGE_MAX_BYTES;
 use thiserror::Error;
-use tonic::transport::Server;
 use tonic::{Code, Status};
 
 use crate::access::service::AccessService;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::handler::{Handler, Services};
+use crate::server::http::{HttpVersions, serve_handler};
 use crate::server::kv::KvService;
 use crate::server::lease::LeaseService;
 use crate::server::secure::Listener;
 use crate::watch::WatchService;
 
-/// Maximum number of open connections on the gRPC port.
-pub const CONNECTIONS_MAX: usize = 4096;
-/// Maximum number of concurrent calls on one connection.
-const CONNECTION_STREAMS_MAX: u32 = 4096;
-/// The HTTP/2 flow control window of one stream.
-const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-/// The HTTP/2 flow control window of one connection.
-const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// Maximum size of one request's headers.
-const HEADERS_MAX_BYTES: u32 = 16 << 10;
-/// Interval between HTTP/2 keepalive pings to an idle client.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
-/// Maximum time to wait for the response to a ping before the client's streams are closed.
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval at which the health service's status is updated.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Why serving the gRPC port failed.
 #[derive(Debug, Error)]
 pub enum ServeError {
-    /// The transport failed.
-    #[error("failed to serve the gRPC port")]
-    Transport(#[from] tonic::transport::Error),
     /// The descriptors of our own services cannot be read.
     #[error("failed to load the descriptors for reflection")]
     Reflection(#[source] Box<dyn std::error::Error + Send + Sync>),
@@ -76,46 +57,13 @@ pub fn data_services(gateway: &Gateway) -> Services {
 }
 
 /// Serves calls on a listener until `stopped`, then waits for the calls in flight.
-///
-/// # Errors
-///
-/// [`ServeError::Transport`].
 pub fn serve_grpc(
     handler: Handler,
     listener: Listener,
     stopped: BoxFuture<'static, ()>,
-) -> BoxFuture<'static, Result<(), ServeError>> {
+) -> BoxFuture<'static, ()> {
     let handler = handler.map_response(add_size_error_details);
-    serve_handler("grpc", handler, false, listener, stopped)
-}
-
-/// Serves a handler unchanged over HTTP/2, and also over HTTP/1.1 if `accepts_http1` is set.
-///
-/// # Errors
-///
-/// [`ServeError::Transport`].
-pub fn serve_handler(
-    port: &'static str,
-    handler: Handler,
-    accepts_http1: bool,
-    listener: Listener,
-    stopped: BoxFuture<'static, ()>,
-) -> BoxFuture<'static, Result<(), ServeError>> {
-    Box::pin(async move {
-        let incoming = listener.connections(port, CONNECTIONS_MAX);
-        let incoming = incoming.map_ok(CoalescingStream::for_server);
-        Server::builder()
-            .accept_http1(accepts_http1)
-            .max_concurrent_streams(CONNECTION_STREAMS_MAX)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .http2_max_header_list_size(HEADERS_MAX_BYTES)
-            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-            .serve_with_incoming_shutdown(handler, incoming, stopped)
-            .await?;
-        Ok(())
-    })
+    serve_handler("grpc", handler, HttpVersions::Http2, listener, stopped)
 }
 
 /// Adds error details to the codec's rejection of an oversized message. The gateway's own errors already have

@@ -4,6 +4,7 @@
 
 pub(crate) mod connections;
 pub mod grpc;
+pub mod http;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod peer;

@@ -13,7 +13,7 @@ use futures::{Stream, StreamExt};
 use quorate_tls::{AcceptedStream, Acceptor, Caller};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
-use tonic::transport::server::{Connected, TcpIncoming};
+use tonic::transport::server::TcpIncoming;
 
 use crate::server::connections::{Connections, TrackedStream};
 
@@ -171,14 +171,6 @@ impl Connection {
             },
             Connection::Secure { caller, .. } => caller.clone(),
         }
-    }
-}
-
-impl Connected for Connection {
-    type ConnectInfo = Caller;
-
-    fn connect_info(&self) -> Caller {
-        self.caller()
     }
 }
 
