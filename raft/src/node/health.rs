@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use quorate_types::{RangeId, Task};
 use tokio::time::Instant;
 
-use crate::group::Group;
+use crate::group::{Group, backpressure};
 use crate::node::alarms::AlarmSubject;
 use crate::node::{Inner, RaftNode};
 
@@ -72,6 +72,17 @@ fn and_others(count: usize) -> String {
     }
 }
 
+/// Describes a stalled range. `memory_percent` is the node's memory usage for unflushed writes.
+fn stall_alarm(range: RangeId, others: usize, memory_percent: u32) -> String {
+    let cause = if backpressure::is_behind(memory_percent) {
+        "; this node's flushes have fallen behind: reduce the write load, or use a faster disk"
+    } else {
+        ""
+    };
+    let others = and_others(others);
+    format!("range {range}{others} makes no progress although a majority is reachable{cause}")
+}
+
 impl Inner {
     /// Runs the liveness checks on the `active` groups, and updates the alarms of this module.
     pub(crate) fn check_health(&self, active: &[Arc<Group>]) {
@@ -97,13 +108,9 @@ impl Inner {
                 && !self.is_disk_slow(self.node)
                 && group.is_quorum(|node| self.is_healthy(node))
         });
-        let stalled = stalled.next().map(|first| {
-            format!(
-                "range {}{} makes no progress although a majority is reachable",
-                first.range,
-                and_others(stalled.count())
-            )
-        });
+        let stalled = stalled
+            .next()
+            .map(|first| stall_alarm(first.range, stalled.count(), first.backlog.memory_percent()));
         self.alarms.set(AlarmSubject::RangeStalled, stalled);
         self.alarms
             .set(AlarmSubject::TaskFailing, self.task_failures.alarm());
@@ -136,6 +143,12 @@ impl RaftNode {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stall_is_attributed_to_flushes_only_if_they_are_behind() {
+        assert!(stall_alarm(RangeId(2), 0, 90).contains("flushes have fallen behind"));
+        assert!(stall_alarm(RangeId(2), 0, 10).ends_with("a majority is reachable"));
+    }
 
     async fn fail_for(failures: &TaskFailures, seconds: u32) {
         for _ in 0..seconds {
