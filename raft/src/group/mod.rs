@@ -526,7 +526,7 @@ impl Group {
         refusals: u32,
         deadline: Instant,
     ) -> Result<(), ProposeError> {
-        match tokio::time::timeout_at(deadline, self.read_rounds.join()).await {
+        match tokio::time::timeout_at(deadline, self.read_rounds.join_and_renew_lease()).await {
             Ok(Ok(_)) if refusals == 0 => {}
             Ok(Ok(_)) => tokio::time::sleep(LEASE_RETRY_PAUSE).await,
             Ok(Err(ReadError::NotLeader { hint })) => {

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -147,6 +147,8 @@ struct Inner {
     state: Mutex<State>,
     /// The term in which this leader started a leadership transfer, or 0.
     transfer_term: AtomicU64,
+    /// Whether the next round must involve openraft, to renew its leader lease.
+    must_renew_lease: AtomicBool,
     faulty_leases: FaultyLeases,
 }
 
@@ -176,6 +178,7 @@ impl ReadRounds {
                 replication,
                 state: Mutex::default(),
                 transfer_term: AtomicU64::new(0),
+                must_renew_lease: AtomicBool::new(false),
                 faulty_leases: FaultyLeases::new(clock),
             }),
         }
@@ -203,9 +206,13 @@ impl ReadRounds {
         }
         receiver.await.unwrap_or(Err(ReadError::Stopped))
     }
-}
 
-impl ReadRounds {
+    /// Like `join`, and also renews openraft's leader lease, without which it rejects writes.
+    pub(crate) async fn join_and_renew_lease(&self) -> Result<Barrier, ReadError> {
+        self.inner.must_renew_lease.store(true, Ordering::Relaxed);
+        self.join().await
+    }
+
     /// Like `join`, for a follower's ReadIndex request. Fails instead of forwarding if this node is not the
     /// leader.
     pub(crate) async fn join_as_leader(
@@ -330,7 +337,9 @@ impl Inner {
 
     /// Retries until a majority has responded, as long as this node is the leader.
     async fn round(&self) -> Result<Barrier, ReadError> {
-        if let Some(barrier) = self.idle_round().await {
+        if !self.must_renew_lease.swap(false, Ordering::Relaxed)
+            && let Some(barrier) = self.idle_round().await
+        {
             return Ok(barrier);
         }
         loop {
