@@ -76,7 +76,7 @@ impl Worker for Flusher {
 
 impl Flusher {
     /// Flushes frozen data, or performs one step of maintenance. Returns whether there may be more
-    /// work.
+    /// work. A step of an index build follows each flush, so that continuous flushes do not starve it.
     fn round(&mut self, run_maintenance: bool) -> Result<bool, EngineError> {
         let (file, common) = (&*self.file, &*self.common);
         if !run_maintenance {
@@ -84,13 +84,13 @@ impl Flusher {
         }
         if file.take_urgent_flush() {
             flush(file, Urgency::Urgent, common)?;
+            index::step(file, common)?;
             return Ok(true);
         }
         let has_compacted = self.compactor.step(file, &common.options)?;
         if self.compactor.is_behind() {
             return Ok(true);
         }
-        // Run both each round, so that continuous flushes do not starve index builds.
         if flush(file, Urgency::Normal, common)? | index::step(file, common)? {
             return Ok(true);
         }
