@@ -331,7 +331,7 @@ impl Inner {
     async fn idle_round(&self) -> Option<Barrier> {
         let leader_state = self.leader_state()?;
         let barrier = self.member.idle_read_index(leader_state.term())?;
-        let is_confirmed = is_planted(Bug::LeaseReads) || self.is_confirmed(&leader_state).await;
+        let is_confirmed = self.is_confirmed(&leader_state).await;
         (is_confirmed && self.leader_state()? == leader_state).then_some(barrier)
     }
 
@@ -346,9 +346,7 @@ impl Inner {
             let leader_state = self.leader_state();
             let (barrier, is_confirmed) = futures::join!(self.read_index(), async {
                 match &leader_state {
-                    Some(leader_state) => {
-                        is_planted(Bug::LeaseReads) || self.is_confirmed(leader_state).await
-                    }
+                    Some(leader_state) => self.is_confirmed(leader_state).await,
                     None => false,
                 }
             });
@@ -400,6 +398,9 @@ impl Inner {
     /// Sends each voter an empty AppendEntries. A voter that accepts it has seen no higher term, so a
     /// majority proves that no newer leader existed when this was called (Ongaro's dissertation, 6.4).
     async fn is_confirmed(&self, leader_state: &LeaderState) -> bool {
+        if is_planted(Bug::LeaseReads) {
+            return true;
+        }
         // These appends would keep followers from electing another leader.
         if self.replication.is_muted.load(Ordering::Relaxed) {
             return false;
