@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_cluster::catalog::with_keyspace;
 use quorate_cluster::environment::Clock;
 use quorate_proto::internal::{
     Command, Transaction, TransactionOperation, Write, command, transaction_operation,
@@ -70,10 +69,7 @@ async fn create_keyspace(world: &SharedWorld, replication: u8) {
         ..KeyspaceOptions::default()
     };
     let deadline = deadline_in(RECOVERY_TIMEOUT);
-    let raft = world.raft(0).unwrap();
-    raft.update_catalog(deadline, |base| with_keyspace(base, BANK, &options))
-        .await
-        .unwrap();
+    world.create_keyspace(BANK, &options).await;
     let is_known = || {
         let views = world.all().filter_map(|n| world.raft(n));
         let mut views = views.map(|raft| raft.catalog());

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_cluster::catalog::with_keyspace;
 use quorate_proto::internal::envelope::Body;
 use quorate_types::{KeyspaceOptions, Partitioning};
 use tokio::time::{Instant, sleep};
@@ -34,10 +33,7 @@ async fn create_keyspace(world: &SharedWorld) {
         partitioning: Partitioning::Hash(RANGES),
         ..KeyspaceOptions::default()
     };
-    let create = |base: &_| with_keyspace(base, KEYSPACE, &options);
-    let raft = world.raft(0).unwrap();
-    let created = raft.update_catalog(deadline_in(RECOVERY_TIMEOUT), create);
-    created.await.unwrap();
+    world.create_keyspace(KEYSPACE, &options).await;
 }
 
 /// Writes each key through its leader, which must be one of the first `nodes` nodes.

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_cluster::catalog::with_keyspace;
 use quorate_types::{KeyspaceOptions, Partitioning};
 use tokio::time::Instant;
 
@@ -88,9 +87,7 @@ fn many_ranges_quiesce_despite_high_latency() {
                 ..KeyspaceOptions::default()
             };
             let (raft, deadline) = (world.raft(0).unwrap(), deadline_in(RECOVERY_TIMEOUT));
-            raft.update_catalog(deadline, |base| with_keyspace(base, "many", &options))
-                .await
-                .unwrap();
+            world.create_keyspace("many", &options).await;
             while raft
                 .groups()
                 .iter()

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_cluster::catalog::with_keyspace;
 use quorate_types::{KeyspaceOptions, Partitioning};
 use tokio::time::{Instant, sleep};
 
@@ -21,10 +20,7 @@ async fn rolling_restarts(world: SharedWorld) {
         partitioning: Partitioning::Hash(8),
         ..KeyspaceOptions::default()
     };
-    let (raft, deadline) = (world.raft(0).unwrap(), deadline_in(RECOVERY_TIMEOUT));
-    let created = raft.update_catalog(deadline, |base| with_keyspace(base, "idle", &options));
-    created.await.unwrap();
-    drop(raft);
+    world.create_keyspace("idle", &options).await;
     sleep(Duration::from_secs(2)).await;
     for restart in 0..RESTARTS {
         let node = restart % 3;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_cluster::catalog::with_keyspace;
 use quorate_cluster::environment::{Clock, SeededRandomness, SimulatedClock};
 use quorate_cluster::transport::SimulatedNetwork;
 use quorate_proto::internal::CatalogNode;
@@ -19,7 +20,7 @@ use quorate_storage::disk::{Disk, SimDisk};
 use quorate_storage::engine::{Engine, EngineOptions};
 use quorate_storage::log::{LogIdentity, LogOptions, NodeLog};
 use quorate_types::planted::{Bug, Bugs, plant_in_thread};
-use quorate_types::{NodeId, Timestamp};
+use quorate_types::{KeyspaceOptions, NodeId, Timestamp};
 use tokio::time::Instant;
 
 const EPOCH: Timestamp = Timestamp(1_700_000_000_000_000);
@@ -225,6 +226,13 @@ impl World {
             assert!(Instant::now() < deadline, "seed {}: no leader", self.seed);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
+    }
+
+    /// Adds a keyspace to the catalog through the first node. Other nodes may learn of it later.
+    pub async fn create_keyspace(&self, name: &str, options: &KeyspaceOptions) {
+        let (raft, deadline) = (self.raft(0).unwrap(), Instant::now() + RECOVERY_TIMEOUT);
+        let created = raft.update_catalog(deadline, |base| with_keyspace(base, name, options));
+        created.await.unwrap();
     }
 
     /// Whether all other nodes have purged the entry after `last`, so that node `lagging` needs a snapshot.
