@@ -68,7 +68,7 @@ impl Replica {
         }
     }
 
-    /// Processes events until a connection or the log fails.
+    /// Processes events until a send, the log or the store fails.
     pub async fn run(mut self, mut received: UnboundedReceiver<Event>) -> io::Result<()> {
         self.network.await_peers().await;
         let mut events = Vec::new();

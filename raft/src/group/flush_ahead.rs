@@ -43,7 +43,7 @@ impl Group {
     async fn prefetch_new_writes(self: Arc<Self>) {
         let rounds = &self.split_state.prefetch_rounds;
         loop {
-            // The final flush repeats a failed read, and reports the error.
+            // An I/O error also fails the engine, which stops the node. Others recur in the final flush.
             if let Err(error) = self.table().prefetch().await {
                 tracing::debug!(range = %self.range, %error, "failed to prefetch for a split");
             }
