@@ -14,7 +14,7 @@ pub enum Bug {
     AcknowledgeBeforeMajority,
     /// A write is acknowledged before its entry is in any log, including the leader's.
     AcknowledgeBeforeLog,
-    /// Linearizable reads trust the leader's lease.
+    /// Linearizable reads trust the leader's lease, which voters forget when they restart.
     LeaseReads,
     /// A read joins a confirmation round that started before the read arrived.
     JoinRunningRound,

@@ -11,7 +11,7 @@ use openraft::impls::{EmptyNode, leader_id_std};
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::storage::{
     EntryResponder, IOFlushed, LogState, RaftLogReader, RaftLogStorage, RaftSnapshotBuilder,
@@ -165,15 +165,15 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let last = request.entries.last().map(|entry| entry.log_id);
         // As in Quorate, a new commit index travels with the next entries.
         if last.is_none() && request.prev_log_id <= self.matched {
-            return Ok(AppendEntriesResponse::Success);
+            return Ok(Ok(request.prev_log_id));
         }
         let response = self.target.append_entries(request).await;
         let response = response.map_err(|error| Unreachable::new(&error))?;
-        if response.is_success() {
+        if response.is_ok() {
             self.matched = last.or(self.matched);
         }
         Ok(response)

@@ -179,7 +179,13 @@ impl RaftLogReader<Consensus> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.log.vote().map(vote_from_disk))
+        // openraft restores the lease of a committed vote.
+        let keeps_lease = !is_planted(Bug::LeaseReads);
+        let stored = self.log.vote().map(vote_from_disk);
+        Ok(stored.map(|vote| Vote {
+            committed: vote.committed && keeps_lease,
+            ..vote
+        }))
     }
 }
 

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::impls::EmptyNode;
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, OptionalSend};
 use parking_lot::Mutex;
@@ -147,8 +148,15 @@ impl ReplicationState {
 impl RaftNetworkFactory<Consensus> for NetworkFactory {
     type Network = Network;
 
-    async fn new_client(&mut self, target: u64, _node: &openraft::impls::EmptyNode) -> Network {
+    async fn new_client(&mut self, target: u64, _node: &EmptyNode) -> Network {
         self.network(target)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, _node: &EmptyNode) -> Network {
+        Network {
+            sends_heartbeats: true,
+            ..self.network(target)
+        }
     }
 }
 
@@ -169,6 +177,7 @@ impl NetworkFactory {
                 self.replication.commit_demand.clone(),
             )),
             probe: Arc::default(),
+            sends_heartbeats: false,
         }
     }
 }
@@ -188,6 +197,8 @@ pub(crate) struct Network {
     has_subscribers: Arc<AtomicBool>,
     congestion: Arc<Congestion>,
     pub(super) probe: Arc<ProbeResult>,
+    /// Whether openraft uses this client for heartbeats instead of replication.
+    sends_heartbeats: bool,
 }
 
 impl Network {
@@ -206,11 +217,20 @@ impl Network {
     pub(super) async fn append(
         &self,
         request: AppendEntriesRequest<Consensus>,
-    ) -> Result<AppendEntriesResponse<Consensus>, RPCError<Consensus>> {
+    ) -> Result<AppendResult<Consensus>, RPCError<Consensus>> {
+        self.append_within(request, APPEND_TIMEOUT).await
+    }
+
+    /// Sends one request. The time to transfer its entries is added to `timeout`.
+    async fn append_within(
+        &self,
+        request: AppendEntriesRequest<Consensus>,
+        timeout: Duration,
+    ) -> Result<AppendResult<Consensus>, RPCError<Consensus>> {
         if self.replication.is_muted.load(Ordering::Relaxed) {
-            let error = AnyError::error("the leader is not connected to a quorum");
-            return Err(RPCError::Unreachable(Unreachable::new(&error)));
+            return Err(unreachable_error("the leader is not connected to a quorum"));
         }
+        let (previous, last) = (request.prev_log_id, request.last_log_id());
         let request = append_to_wire(&request);
         let committed = request.committed.map_or(0, |id| id.index);
         self.replication
@@ -221,7 +241,7 @@ impl Network {
         let body = Body::Append(request);
         let sent_at = tokio::time::Instant::now();
         match self
-            .call(Class::Consensus, body, APPEND_TIMEOUT + transfer_time)
+            .call(Class::Consensus, body, timeout + transfer_time)
             .await
         {
             Ok(Body::AppendResponse(response)) => {
@@ -236,7 +256,7 @@ impl Network {
                 self.has_subscribers
                     .store(has_subscribers, Ordering::Relaxed);
                 self.replication.record_memory(self.target, &response);
-                append_response_from_wire(&response)
+                append_result_from_wire(&response, previous, last)
             }
             other => Err(unexpected(other)),
         }
@@ -249,10 +269,13 @@ where
 {
     match result {
         Err(error) => RPCError::Unreachable(Unreachable::new(&error)),
-        Ok(_) => RPCError::Unreachable(Unreachable::new(&AnyError::error(
-            "unexpected response type",
-        ))),
+        Ok(_) => unreachable_error("unexpected response type"),
     }
+}
+
+/// An error after which openraft retries with a backoff.
+fn unreachable_error(problem: &str) -> RPCError<Consensus> {
+    RPCError::Unreachable(Unreachable::new(&AnyError::error(problem)))
 }
 
 /// Converts a request to its wire format.
@@ -287,43 +310,39 @@ pub(crate) fn append_from_wire(
     })
 }
 
-pub(crate) fn append_response_to_wire(
-    response: &AppendEntriesResponse<Consensus>,
-) -> wire::AppendResponse {
+/// Converts the result of a request to its wire format, which has no conflict hint (see `probes`).
+pub(crate) fn append_result_to_wire(result: &AppendResult<Consensus>) -> wire::AppendResponse {
     use wire::append_response::Kind;
-    let (kind, log_id, vote) = match response {
-        AppendEntriesResponse::Success => (Kind::Success, None, None),
-        AppendEntriesResponse::PartialSuccess(id) => {
-            (Kind::Partial, id.as_ref().map(log_id_to_wire), None)
-        }
-        AppendEntriesResponse::Conflict => (Kind::Conflict, None, None),
-        AppendEntriesResponse::HigherVote(vote) => {
-            (Kind::HigherVote, None, Some(vote_to_wire(vote)))
-        }
+    let (kind, vote) = match result {
+        Ok(_) => (Kind::Success, None),
+        Err(AppendError::Conflict { .. }) => (Kind::Conflict, None),
+        Err(AppendError::HigherVote(vote)) => (Kind::HigherVote, Some(vote_to_wire(vote))),
     };
     wire::AppendResponse {
         kind: kind.into(),
-        log_id,
         vote,
-        is_followed: false,
-        memory_percent: 0,
-        unflushed_bytes: 0,
+        ..wire::AppendResponse::default()
     }
 }
 
-fn append_response_from_wire(
+/// Interprets the response to a request for the entries after `previous`, up to `last`.
+fn append_result_from_wire(
     response: &wire::AppendResponse,
-) -> Result<AppendEntriesResponse<Consensus>, RPCError<Consensus>> {
+    previous: Option<LogId>,
+    last: Option<LogId>,
+) -> Result<AppendResult<Consensus>, RPCError<Consensus>> {
     use wire::append_response::Kind;
     Ok(match response.kind() {
-        Kind::Success => AppendEntriesResponse::Success,
-        Kind::Partial => {
-            AppendEntriesResponse::PartialSuccess(response.log_id.as_ref().map(log_id_from_wire))
-        }
-        Kind::Conflict => AppendEntriesResponse::Conflict,
-        Kind::HigherVote => {
-            AppendEntriesResponse::HigherVote(vote_from_wire(&response.vote.unwrap_or_default()))
-        }
+        Kind::Success => Ok(last),
+        Kind::Partial => Ok(response.log_id.as_ref().map(log_id_from_wire)),
+        Kind::Conflict => Err(AppendError::Conflict {
+            log_id: previous
+                .ok_or_else(|| unreachable_error("conflict at the start of the log"))?,
+            hint: None,
+        }),
+        Kind::HigherVote => Err(AppendError::HigherVote(vote_from_wire(
+            &response.vote.unwrap_or_default(),
+        ))),
     })
 }
 
@@ -334,16 +353,30 @@ pub(crate) fn vote_request_to_wire(
     wire::VoteRequest {
         vote: Some(vote_to_wire(&request.vote)),
         last: request.last_log_id.as_ref().map(log_id_to_wire),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer: request.leadership_transfer_from.is_some(),
         pre_vote,
     }
 }
 
-pub(crate) fn vote_request_from_wire(request: &wire::VoteRequest) -> VoteRequest<Consensus> {
-    let vote = vote_from_wire(&request.vote.unwrap_or_default());
-    let mut converted = VoteRequest::new(vote, request.last.as_ref().map(log_id_from_wire));
-    converted.leadership_transfer = request.leadership_transfer;
-    converted
+/// The inverse of [`vote_request_to_wire`], for a replica whose stored vote is `own_vote`.
+///
+/// The target of a leadership transfer campaigns in the term after its leader's, and a term has one leader. The
+/// wire format therefore need not name that leader.
+pub(crate) fn vote_request_from_wire(
+    request: &wire::VoteRequest,
+    own_vote: &Vote,
+) -> VoteRequest<Consensus> {
+    let vote = request.vote.unwrap_or_default();
+    let leader = wire::Vote {
+        committed: true,
+        ..vote_to_wire(own_vote)
+    };
+    let is_transfer = request.leadership_transfer && vote.term.checked_sub(1) == Some(leader.term);
+    VoteRequest {
+        vote: vote_from_wire(&vote),
+        last_log_id: request.last.as_ref().map(log_id_from_wire),
+        leadership_transfer_from: is_transfer.then(|| vote_from_wire(&leader)),
+    }
 }
 
 pub(crate) fn vote_response_to_wire(response: &VoteResponse<Consensus>) -> wire::VoteResponse {
@@ -367,7 +400,7 @@ impl RaftNetworkV2<Consensus> for Network {
         &mut self,
         request: AppendEntriesRequest<Consensus>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Consensus>, RPCError<Consensus>> {
+    ) -> Result<AppendResult<Consensus>, RPCError<Consensus>> {
         self.append(request).await
     }
 
@@ -376,11 +409,17 @@ impl RaftNetworkV2<Consensus> for Network {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> BoxedFuture<'s, Result<AppendStream<'s>, RPCError<Consensus>>>
     where
         S: Stream<Item = AppendEntriesRequest<Consensus>> + OptionalSend + Unpin + 'static,
     {
+        if self.sends_heartbeats {
+            // openraft sends the next heartbeat only after this one, so a lost one must time out soon.
+            let (network, timeout) = (&*self, pace::scale_timeout(option.hard_ttl()));
+            let responses = input.then(move |request| network.append_within(request, timeout));
+            return Box::pin(std::future::ready(Ok(responses.boxed())));
+        }
         let network = self.clone();
         let requests =
             CoalescedAppends::new(input, self.has_subscribers.clone(), self.congestion.clone());
@@ -388,19 +427,16 @@ impl RaftNetworkV2<Consensus> for Network {
             .map(move |(request, guard)| {
                 let network = network.clone();
                 async move {
-                    let previous = request.prev_log_id;
-                    let last = request.entries.last().map(|e| e.log_id).or(previous);
                     let response = match network.follower_has_entries(&request).await {
-                        Ok(true) => Ok(AppendEntriesResponse::Success),
+                        Ok(true) => Ok(Ok(request.last_log_id())),
                         Ok(false) => network.append(request).await,
                         Err(error) => Err(error),
                     };
                     drop(guard);
-                    let response = response?;
-                    if let (AppendEntriesResponse::Success, Some(last)) = (&response, &last) {
-                        network.replication.record_match(network.target, *last);
+                    if let Ok(Ok(Some(last))) = response {
+                        network.replication.record_match(network.target, last);
                     }
-                    Ok(response.into_stream_result(previous, last))
+                    response
                 }
             })
             .buffered(APPENDS_IN_FLIGHT_MAX);
@@ -453,11 +489,6 @@ impl RaftNetworkV2<Consensus> for Network {
             Ok(Body::VoteResponse(mut response)) => {
                 let term = vote_to_wire(&request.vote).term;
                 response.granted &= !self.replication.tiebreak.is_yielding(term);
-                // openraft treats the committed form of its own vote as a higher vote, and restarts its
-                // election timeout on every such rejection.
-                if let Some(vote) = &mut response.vote {
-                    vote.committed = false;
-                }
                 Ok(vote_response_from_wire(&response))
             }
             other => Err(unexpected(other)),
@@ -497,9 +528,7 @@ impl RaftNetworkV2<Consensus> for Network {
             .await
         {
             Ok(Body::TransferLeaderResponse(response)) if response.accepted => Ok(Ok(())),
-            Ok(Body::TransferLeaderResponse(response)) => Err(RPCError::Unreachable(
-                Unreachable::new(&AnyError::error(response.problem)),
-            )),
+            Ok(Body::TransferLeaderResponse(response)) => Err(unreachable_error(&response.problem)),
             other => Err(unexpected(other)),
         }
     }
@@ -507,4 +536,4 @@ impl RaftNetworkV2<Consensus> for Network {
 
 type BoxedFuture<'s, T> = futures::future::BoxFuture<'s, T>;
 type AppendStream<'s> =
-    futures::stream::BoxStream<'s, Result<StreamAppendResult<Consensus>, RPCError<Consensus>>>;
+    futures::stream::BoxStream<'s, Result<AppendResult<Consensus>, RPCError<Consensus>>>;

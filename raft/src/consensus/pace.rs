@@ -31,13 +31,6 @@ const INITIAL_RPC_MARGIN_MICROSECONDS: u64 = 500_000;
 const IDLE_STRETCH: f64 = 4.0;
 /// The stretch factor is at least the node's active groups divided by this, up to [`IDLE_STRETCH`].
 const GROUPS_PER_STRETCH: f64 = 25.0;
-/// Ticks are at least this far apart for each active group on the node, which bounds their total rate.
-const TICK_GAP_PER_GROUP: Duration = Duration::from_micros(500);
-/// Upper bound on that gap. It delays a heartbeat, which must still arrive well within the election timeout of a
-/// follower that is not stretched.
-const TICK_GAP_MAX: Duration = Duration::from_millis(125);
-/// Shorter timers are not postponed: openraft also sleeps for a microsecond to batch I/O completions.
-const POSTPONED_TIMER_MIN: Duration = Duration::from_millis(1);
 /// RTT samples kept per peer, covering the last few seconds.
 const SAMPLES_MAX: usize = 31;
 /// Node heartbeats that arrive closer together than this were queued in transit, and are not sampled.
@@ -50,7 +43,7 @@ tokio::task_local! {
     /// The pace of the group that the current openraft task belongs to.
     static PACE: Arc<Pace>;
     /// The stretch factor, constant during one poll. openraft subtracts two instants and adds the result to a
-    /// third. With two different factors, a tick would be off by a fraction of the uptime.
+    /// third. With two different factors, a deadline would be off by a fraction of the uptime.
     static STRETCH: f64;
 }
 
@@ -114,7 +107,7 @@ impl Pace {
         }
     }
 
-    /// Slows ticks and heartbeats when the node has so many active groups that they would keep it busy. This
+    /// Slows heartbeats when the node has so many active groups that they would keep it busy. This
     /// applies while node heartbeats show that the leader's process is alive. Passing 0 restores the normal
     /// election timeout.
     pub(crate) fn set_active_groups(&self, groups: usize) {
@@ -127,7 +120,7 @@ impl Pace {
     }
 
     /// The factor applied to openraft's own timers.
-    fn stretch_under_load(&self) -> f64 {
+    pub(crate) fn stretch_under_load(&self) -> f64 {
         let active_groups = self.active_groups() as f64 / GROUPS_PER_STRETCH;
         self.stretch().max(active_groups.min(IDLE_STRETCH))
     }
@@ -190,20 +183,6 @@ pub(crate) fn scale_sleep(duration: Duration) -> Duration {
     stretched(duration).min(duration.saturating_add(PAUSE_ADDED_MAX))
 }
 
-/// Postpones an openraft timer on a node with many active groups. openraft uses these timers for its ticks, five
-/// per heartbeat, most of which have nothing to do.
-pub(crate) fn postpone_timer(deadline: PacedInstant) -> tokio::time::Instant {
-    let groups = PACE.try_with(|pace| pace.active_groups()).unwrap_or(0);
-    let now = tokio::time::Instant::now();
-    if (groups as f64) < GROUPS_PER_STRETCH * IDLE_STRETCH
-        || deadline.0 <= now + POSTPONED_TIMER_MIN
-    {
-        return deadline.0;
-    }
-    let gap = TICK_GAP_PER_GROUP * u32::try_from(groups).unwrap_or(u32::MAX);
-    deadline.0.max(now + gap.min(TICK_GAP_MAX))
-}
-
 /// Scales and extends an openraft RPC timeout for the current task.
 pub(crate) fn scale_timeout(duration: Duration) -> Duration {
     PACE.try_with(|pace| pace.stretched(duration) + pace.rpc_margin())
@@ -217,6 +196,14 @@ pub struct PacedInstant(pub(crate) tokio::time::Instant);
 impl openraft::Instant for PacedInstant {
     fn now() -> Self {
         PacedInstant(tokio::time::Instant::now())
+    }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_add(stretched(duration)).map(PacedInstant)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_sub(stretched(duration)).map(PacedInstant)
     }
 }
 
@@ -442,23 +429,5 @@ mod tests {
         assert_eq!(nearest(&[250, 5]), ms(5));
         assert_eq!(nearest(&[80, 5, 250]), ms(80));
         assert_eq!(nearest(&[80, 5, 250, 6]), ms(6));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn timers_are_postponed_only_with_many_active_groups() {
-        let now = tokio::time::Instant::now();
-        for (groups, millis, expected) in [
-            (99, 12, 12),
-            (200, 1, 1),
-            (200, 12, 100),
-            (5_000, 12, 125),
-            (5_000, 300, 300),
-        ] {
-            let pace = Arc::new(Pace::default());
-            pace.set_active_groups(groups);
-            let deadline = PacedInstant(now + Duration::from_millis(millis));
-            let postponed = with_pace(pace, async { postpone_timer(deadline) }).await;
-            assert_eq!(postponed - now, Duration::from_millis(expected));
-        }
     }
 }

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use openraft::errors::RPCError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use quorate_types::NodeId;
 
 use crate::consensus::network::Network;
@@ -81,7 +81,7 @@ impl Network {
         if let Some((_, matched)) = probed.filter(|(vote, _)| *vote == request.vote) {
             return Ok(matched > Some(last));
         }
-        // A heartbeat is empty too, and must reach the follower.
+        // Only a step of the search starts a probe.
         if request.entries.is_empty() {
             return Ok(false);
         }
@@ -100,10 +100,7 @@ impl Network {
             entries: Vec::new(),
             leader_commit: request.leader_commit,
         };
-        let is_matched = matches!(
-            self.append(probe_request).await?,
-            AppendEntriesResponse::Success
-        );
+        let is_matched = self.append(probe_request).await?.is_ok();
         *probed = Some((request.vote, is_matched.then_some(likely_match)));
         Ok(is_matched)
     }

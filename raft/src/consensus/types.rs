@@ -33,7 +33,9 @@ impl RaftTypeConfig for Consensus {
     type Term = u64;
     type LeaderId = leader_id_std::LeaderId<u64, u64>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
-    type Payload = EntryPayload<Self::D, u64, EmptyNode>;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, EmptyNode>;
+    type Payload = EntryPayload<Self::D, Membership>;
     type Entry = openraft::Entry<<Self::LeaderId as RaftLeaderId>::Committed, Self::Payload>;
     type AsyncRuntime = QuorateRuntime;
     type Responder<T>
@@ -209,7 +211,7 @@ fn plain_membership_to_wire(membership: &Membership) -> wire::Membership {
         });
     wire::Membership {
         voters: voters.collect(),
-        learners: membership.learner_ids().collect(),
+        learners: membership.non_write_voter_ids().collect(),
         ..wire::Membership::default()
     }
 }

@@ -110,7 +110,7 @@ impl Group {
         if is_planted(Bug::TransferWithoutTimeout) {
             return;
         }
-        self.start_ticks();
+        self.start_timers();
         let Some(term) = self.leader_term() else {
             return;
         };
@@ -146,7 +146,7 @@ impl Group {
     /// openraft panics if a leader learns of a later vote for itself.
     fn step_down(&self, transfer: Transfer) {
         tracing::info!(range = %self.range, target = %node_of(transfer.target), "leadership transfer timed out, stepping down");
-        let request = vote_request_from_wire(&wire::VoteRequest {
+        let request = wire::VoteRequest {
             vote: Some(wire::Vote {
                 term: transfer.term + 1,
                 node: NO_MEMBER,
@@ -158,7 +158,8 @@ impl Group {
             }),
             leadership_transfer: true,
             pre_vote: false,
-        });
+        };
+        let request = vote_request_from_wire(&request, &self.stored_vote());
         let raft = self.raft.clone();
         tokio::spawn(async move {
             // Fails only if the replica has stopped, which also ends its leadership.
@@ -200,7 +201,7 @@ impl Group {
         let group = self.clone();
         tokio::spawn(async move {
             if group.read_rounds.join().await.is_err() {
-                group.start_ticks();
+                group.start_timers();
             }
         });
     }

@@ -20,6 +20,7 @@ pub(crate) mod read_index;
 pub(crate) mod read_lease;
 pub(crate) mod rebalance_state;
 pub(crate) mod reservations;
+mod timers;
 pub(crate) mod write_gate;
 
 use std::collections::BTreeSet;
@@ -49,7 +50,7 @@ use crate::consensus::network::ReplicationState;
 use crate::consensus::pace::Pace;
 use crate::consensus::recent_events::Subscriber;
 use crate::consensus::state_machine::{AppliedState, RangeMachine, SharedState};
-use crate::consensus::types::{CommandBytes, Consensus, LogId, vote_to_wire};
+use crate::consensus::types::{CommandBytes, Consensus, LogId, Vote, vote_to_wire};
 use crate::group::backpressure::{RangePressure, WriteThrottle, is_throttled};
 use crate::group::claims::Claims;
 use crate::group::delegated_snapshots::DelegatedTransfers;
@@ -281,6 +282,11 @@ impl Group {
         let is_current =
             self.voted_term.load(Ordering::Acquire) <= vote_to_wire(&metrics.vote).term;
         metrics.current_leader.filter(|_| is_current)
+    }
+
+    /// The last vote that this replica has synced to disk.
+    pub(crate) fn stored_vote(&self) -> Vote {
+        self.server_metrics.borrow_watched().vote
     }
 
     /// The member ID of a node's current replica in this group.
@@ -708,38 +714,6 @@ impl Group {
             tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
         }
         Ok(())
-    }
-
-    /// Marks the group as active and restarts its ticks, except on a follower: the follower's request wakes
-    /// the leader, which then wakes the follower.
-    pub(crate) fn wake(&self) {
-        self.activity.fetch_add(1, Ordering::Relaxed);
-        self.pace.set_idle(false);
-        if self.is_quiesced() && self.leader_id().is_none_or(|leader| leader == self.id) {
-            self.start_ticks();
-        }
-    }
-
-    /// Unquiesces the group after a message from a leader or candidate.
-    pub(crate) fn wake_by_leader(&self) {
-        if self.is_quiesced() {
-            self.start_ticks();
-        }
-    }
-
-    pub(crate) fn start_ticks(&self) {
-        self.activity.fetch_add(1, Ordering::Relaxed);
-        self.pace.set_idle(false);
-        let _switching = self.quiesced_term.lock();
-        self.quiesced.store(false, Ordering::Release);
-        self.raft.runtime_config().tick(true);
-    }
-
-    pub(crate) fn stop_ticks(&self, term: u64) {
-        let mut switching = self.quiesced_term.lock();
-        *switching = term;
-        self.quiesced.store(true, Ordering::Release);
-        self.raft.runtime_config().tick(false);
     }
 }
 

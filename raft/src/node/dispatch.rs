@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use openraft::raft::TransferLeaderRequest;
 use parking_lot::Mutex;
 use quorate_cluster::failure_detector::{FailureDetector, PeerLiveness};
 use quorate_cluster::replica_ids::generation_of;
@@ -18,27 +17,19 @@ use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1::EventualStatus;
 use quorate_storage::engine::RangeTable;
-use quorate_types::{NodeId, RangeId, Revision, Timestamp};
+use quorate_types::{NodeId, RangeId, Timestamp};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::consensus::log_conflict::LogConflict;
-use crate::consensus::network::{
-    append_from_wire, append_response_to_wire, vote_request_from_wire, vote_response_to_wire,
-};
 use crate::consensus::pace::RoundTrips;
-use crate::consensus::state_machine::AppliedState;
-use crate::consensus::types::{log_id_from_wire, vote_from_wire};
-use crate::group::read_index::Barrier;
-use crate::group::{Group, ReadError};
 use crate::node::Inner;
 use crate::node::connectivity::PeerReports;
 use crate::node::disks::DiskFault;
+use crate::node::group_requests::{QueuedAppend, failure, serve, serve_append};
 use crate::node::routes::Routes;
 use crate::node::snapshot_receiver::IncomingTransfer;
 
-/// Timeout for serving a follower's request on the leader.
-const FOLLOWER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// For this long after a peer restarts, other nodes may still consider it the leader of its former ranges.
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
@@ -104,13 +95,6 @@ pub trait EventualHandler: Send + Sync {
 
     /// The longest time since a local replica was last found equal to another primary.
     fn repair_lag(&self) -> Duration;
-}
-
-/// An AppendEntries request queued for its group.
-struct QueuedAppend {
-    group: Arc<Group>,
-    id: u64,
-    request: wire::AppendRequest,
 }
 
 /// A peer's state, from its last heartbeat.
@@ -403,8 +387,7 @@ impl Inner {
         if !request.vote.unwrap_or_default().committed {
             return self.refuse(from, range, id, "the leader's vote is not committed");
         }
-        group.wake_by_leader();
-        let append = QueuedAppend { group, id, request };
+        let append = QueuedAppend::new(group, id, request);
         let mut append_queues = self.inbound.append_queues.lock();
         let queue = append_queues
             .entry(from)
@@ -668,112 +651,4 @@ impl Inner {
                 .notify(to, Class::Bulk, 0, Body::Catalog(catalog.wire().clone()));
         }
     }
-}
-
-fn failure(problem: &str) -> Body {
-    Body::Failure(wire::Failure {
-        problem: problem.to_string(),
-        answer_bytes: 0,
-    })
-}
-
-async fn serve_append(append: QueuedAppend) -> (u64, u64, Body) {
-    let range = append.group.range.0;
-    let body = match append_from_wire(append.request) {
-        Ok(request) => match append.group.raft.append_entries(request).await {
-            Ok(response) => Body::AppendResponse(wire::AppendResponse {
-                is_followed: append.group.has_subscribers(),
-                memory_percent: append.group.backlog.memory_percent(),
-                unflushed_bytes: append.group.table().memory_bytes() as u64,
-                ..append_response_to_wire(&response)
-            }),
-            Err(error) => failure(&error.to_string()),
-        },
-        Err(error) => failure(&error.to_string()),
-    };
-    (range, append.id, body)
-}
-
-async fn serve(group: &Arc<Group>, body: Body) -> Body {
-    match body {
-        Body::Vote(request) => serve_vote(group, &request).await,
-        Body::TransferLeader(request) => serve_transfer(group, &request).await,
-        Body::ReadIndex(request) => {
-            group.wake();
-            group.replication.commit_demand.raise();
-            read_index_response(group, group.read_rounds.join_as_leader(&request).await)
-        }
-        Body::CloseAt(request) => {
-            group.replication.commit_demand.raise();
-            let deadline = Instant::now() + FOLLOWER_REQUEST_TIMEOUT;
-            let raised = group
-                .raise_ceiling(Revision(request.revision), deadline)
-                .await;
-            let at = raised.map(|()| group.applied());
-            let barrier = at.map(|AppliedState { term, index, .. }| Barrier {
-                term,
-                read_index: index,
-            });
-            read_index_response(group, barrier)
-        }
-        Body::SendSnapshot(request) => Body::SnapshotResponse(group.handle_send_snapshot(request)),
-        Body::ReplaceVoter(request) => {
-            Body::ReplaceVoterResponse(group.serve_replace(&request).await)
-        }
-        _ => failure("unexpected request type for a Raft group"),
-    }
-}
-
-async fn serve_vote(group: &Group, request: &wire::VoteRequest) -> Body {
-    let vote = vote_request_from_wire(request);
-    let response = if request.pre_vote {
-        let (rival, last) = (request.vote.unwrap_or_default(), vote.last_log_id);
-        group.raft.pre_vote(vote).await.inspect(|own| {
-            // The more up-to-date log has priority, then the lower member ID.
-            if own.vote_granted && (last > own.last_log_id || rival.node < group.id) {
-                let tiebreak = &group.replication.tiebreak;
-                tiebreak.yield_to_rival(rival.term, group.pace.rpc_margin());
-            }
-        })
-    } else {
-        group.raft.vote(vote).await
-    };
-    match response {
-        Ok(response) => Body::VoteResponse(vote_response_to_wire(&response)),
-        Err(error) => failure(&error.to_string()),
-    }
-}
-
-async fn serve_transfer(group: &Group, request: &wire::TransferLeader) -> Body {
-    group.wake_by_leader();
-    let from = vote_from_wire(&request.from.unwrap_or_default());
-    let last = request.last.as_ref().map(log_id_from_wire);
-    let transfer = TransferLeaderRequest::new(from, request.to, last);
-    let problem = match group.raft.handle_transfer_leader(transfer).await {
-        Ok(Ok(())) => String::new(),
-        Ok(Err(error)) => error.to_string(),
-        Err(error) => error.to_string(),
-    };
-    let accepted = problem.is_empty();
-    Body::TransferLeaderResponse(wire::TransferLeaderResponse { accepted, problem })
-}
-
-fn read_index_response(group: &Group, result: Result<Barrier, ReadError>) -> Body {
-    let hint = || group.leader().map_or(0, |l| l.0);
-    let response = match result {
-        Ok(Barrier {
-            term,
-            read_index: index,
-        }) => wire::ReadIndexResponse {
-            ok: true,
-            log_id: Some(wire::LogId { term, index }),
-            revision: group.applied_revision().0,
-            leader_hint: 0,
-        },
-        Err(_) => wire::ReadIndexResponse {
-            leader_hint: hint(),
-            ..Default::default()
-        },
-    };
-    Body::ReadIndexResponse(response)
 }

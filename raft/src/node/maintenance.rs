@@ -134,39 +134,47 @@ impl Inner {
 
     /// Updates each group's pace from the round-trip times to its voters and the number of active groups.
     fn update_paces(&self, awake: &[Arc<Group>]) {
-        let heartbeat = Duration::from_millis(self.options.heartbeat_ms);
         let peers = self.peers().into_iter();
         let farthest = peers.filter_map(|peer| self.inbound.round_trip(peer)).max();
         let micros = u64::try_from(farthest.unwrap_or_default().as_micros()).unwrap_or(u64::MAX);
         self.inbound.farthest.store(micros, Ordering::Relaxed);
         let active_groups = awake.len();
         for group in awake {
-            let is_alive = |leader| {
-                leader == self.node
-                    || self.inbound.is_alive_without_restart(leader)
-                        && self.keeps_quorum(group, leader)
-            };
-            let has_leader = group.leader().is_some_and(is_alive);
-            group
-                .pace
-                .set_active_groups(if has_leader { active_groups } else { 0 });
-            let voters = group.raft.voter_ids().map(node_of);
-            let others: Vec<_> = voters.filter(|id| *id != self.node).collect();
-            let known = others.iter().filter_map(|id| self.inbound.round_trip(*id));
-            if known.count() == 0 {
-                // Nothing is measured yet: keep the generous initial timeouts.
-                continue;
+            let stretch = group.pace.stretch_under_load();
+            self.update_pace(group, active_groups);
+            // openraft rechecks a deadline when it is reached, so only an earlier one needs a notification.
+            if group.pace.stretch_under_load() < stretch {
+                group.update_election_timer();
             }
-            let measured = |id: &NodeId| self.inbound.round_trip(*id).unwrap_or_default();
-            // An unreachable voter counts as the farthest reachable one. Its own round-trip time is no longer
-            // measured, so a past delay would stretch timeouts for as long as the partition lasts.
-            let alive = others.iter().filter(|id| self.inbound.is_alive(**id));
-            let mut awaited: Vec<Duration> = alive.map(measured).collect();
-            let farthest_alive = awaited.iter().copied().max().unwrap_or_default();
-            awaited.resize(others.len(), farthest_alive);
-            let majority = pace::nearest_majority(awaited);
-            group.pace.update(majority, farthest_alive, heartbeat);
         }
+    }
+
+    fn update_pace(&self, group: &Group, active_groups: usize) {
+        let is_alive = |leader| {
+            leader == self.node
+                || self.inbound.is_alive_without_restart(leader) && self.keeps_quorum(group, leader)
+        };
+        let has_leader = group.leader().is_some_and(is_alive);
+        group
+            .pace
+            .set_active_groups(if has_leader { active_groups } else { 0 });
+        let voters = group.raft.voter_ids().map(node_of);
+        let others: Vec<_> = voters.filter(|id| *id != self.node).collect();
+        let known = others.iter().filter_map(|id| self.inbound.round_trip(*id));
+        if known.count() == 0 {
+            // Nothing is measured yet: keep the generous initial timeouts.
+            return;
+        }
+        let measured = |id: &NodeId| self.inbound.round_trip(*id).unwrap_or_default();
+        // An unreachable voter counts as the farthest reachable one. Its own round-trip time is no longer
+        // measured, so a past delay would stretch timeouts for as long as the partition lasts.
+        let alive = others.iter().filter(|id| self.inbound.is_alive(**id));
+        let mut awaited: Vec<Duration> = alive.map(measured).collect();
+        let farthest_alive = awaited.iter().copied().max().unwrap_or_default();
+        awaited.resize(others.len(), farthest_alive);
+        let majority = pace::nearest_majority(awaited);
+        let heartbeat = Duration::from_millis(self.options.heartbeat_ms);
+        group.pace.update(majority, farthest_alive, heartbeat);
     }
 
     /// Raises an alarm if this node's clock stays far from its peers' clocks. `skewed_heartbeats` is the
@@ -433,7 +441,7 @@ impl Inner {
     }
 
     /// Reduces the cost of an idle group. The first write after quiescing needs an extra round trip to a
-    /// majority, so if the majority is far, the leader keeps ticking at a slower pace instead.
+    /// majority, so if the majority is far, the leader sends heartbeats less often instead.
     fn quiesce_or_slow_down(&self, group: &Group, activity: &mut GroupActivity) {
         let is_far = group.pace.majority_round_trip() > QUIESCE_ROUND_TRIP_MAX;
         if group.is_quiesced() {
@@ -444,7 +452,7 @@ impl Inner {
         } else if is_far && self.groups.read().len() <= TICKING_GROUPS_MAX {
             group.pace.set_idle(true);
         } else if let Some(quiesce) = self.quiesce_message(group) {
-            group.stop_ticks(quiesce.term);
+            group.stop_timers(quiesce.term);
             self.send_quiesce(group, quiesce);
             activity.quiesce = Some(quiesce);
         }

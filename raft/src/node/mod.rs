@@ -11,6 +11,7 @@ mod disk_stall;
 pub(crate) mod disks;
 pub(crate) mod dispatch;
 pub(crate) mod group_failure;
+mod group_requests;
 mod health;
 mod log_compaction;
 pub(crate) mod maintenance;
@@ -316,9 +317,7 @@ fn config(options: &RaftNodeOptions) -> Result<Arc<Config>, StartError> {
         state_machine_channel_size: Some(UNAPPLIED_COMMITS_MAX),
         // Pre-vote keeps a node that cannot win an election from disrupting the leader.
         enable_pre_vote: Some(true),
-        // A leader that resumed its term after a restart could have a commit index below writes that it has
-        // acknowledged, and would serve stale reads. It must win a new election and commit an entry in the
-        // new term first.
+        // A restarted leader would otherwise campaign at once, without a pre-vote, and could depose its successor.
         enable_leader_restore: Some(false),
         ..Config::default()
     };

@@ -1,4 +1,4 @@
-//! Quiescence: an idle Raft group stops its ticks, and with them heartbeats and election timeouts.
+//! Quiescence: an idle Raft group stops its heartbeat and election timers.
 //!
 //! openraft relies on those timers to recover from every failure, so each failure needs another event
 //! that restarts them:
@@ -37,7 +37,7 @@ impl Inner {
     pub(crate) fn wake_groups_led_by(&self, peer: NodeId) {
         for group in self.all_groups() {
             if group.is_quiesced() && group.leader() == Some(peer) {
-                group.start_ticks();
+                group.start_timers();
             }
         }
     }
@@ -54,7 +54,7 @@ impl Inner {
                 .leader()
                 .is_some_and(|leader| self.is_connected_to(leader));
         if !has_leader {
-            group.start_ticks();
+            group.start_timers();
         }
     }
 
@@ -70,7 +70,7 @@ impl Inner {
             let membership = metrics.borrow_watched().membership_config.clone();
             let is_member = membership.nodes().any(|(id, _)| node_of(*id) == peer);
             if is_member && group.is_leader() || group.leader() == Some(peer) {
-                group.start_ticks();
+                group.start_timers();
             }
         }
     }
@@ -88,7 +88,7 @@ impl Inner {
             return;
         }
         if group.is_leader() {
-            return group.start_ticks();
+            return group.start_timers();
         }
         let delay = Duration::from_millis(self.options.election_min_ms);
         let group = Arc::downgrade(group);
@@ -117,7 +117,7 @@ impl Inner {
             && (is_last(metrics.cluster_committed) || is_planted(Bug::QuiescedAfterRestart));
         drop(metrics);
         if is_caught_up {
-            group.stop_ticks(quiesce.term);
+            group.stop_timers(quiesce.term);
         }
     }
 

@@ -1,12 +1,15 @@
 //! Idle ranges: the latency of their first write, and quiescence of many ranges.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use quorate_proto::internal::envelope::Body;
 use quorate_types::{KeyspaceOptions, Partitioning};
 use tokio::time::Instant;
 
 use crate::simulation::clients::{deadline_in, put};
-use crate::simulation::world::{RECOVERY_TIMEOUT, Settings, SharedWorld, node_id, run_all};
+use crate::simulation::world::{RECOVERY_TIMEOUT, Settings, SharedWorld, node_id, run, run_all};
 
 const SAMPLES: usize = 31;
 /// The longest round trip of the simulated network: a message takes up to 2 ms.
@@ -67,6 +70,30 @@ fn first_put_after_quiescing_costs_one_extra_round_trip() {
         &settings,
         first_puts,
     );
+}
+
+#[test]
+fn followers_do_not_campaign_while_quiesced_or_when_a_write_wakes_them() {
+    run(0, Settings::default(), async |world| {
+        let leader = world.await_leader().await;
+        timed_put(&world, leader).await;
+        await_quiesced(&world).await;
+        let range = world.group(leader).unwrap().range_id();
+        let requests = Arc::new(AtomicUsize::new(0));
+        let counter = requests.clone();
+        world.network.watch(move |_, _, _, envelope, _| {
+            if envelope.group == range.0 && matches!(envelope.body, Some(Body::Vote(_))) {
+                counter.fetch_add(1, Ordering::Relaxed);
+            }
+        });
+        for _ in 0..5 {
+            // Longer than the election timeout.
+            tokio::time::sleep(Duration::from_secs(3)).await;
+            timed_put(&world, leader).await;
+            await_quiesced(&world).await;
+        }
+        assert_eq!(requests.load(Ordering::Relaxed), 0);
+    });
 }
 
 /// On a node that is kept busy by its groups, nearby peers appear to have this much latency.

@@ -1,5 +1,5 @@
 //! Linearizable reads on partitioned old leaders and on restarted followers must never be stale. They would
-//! be if reads relied on openraft's leader lease, or joined a confirmation round in flight.
+//! be if reads relied on a lease that voters forget, or joined a confirmation round in flight.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ async fn pause(world: &SharedWorld, from: u64, to: u64) {
     tokio::time::sleep(Duration::from_millis(time)).await;
 }
 
-/// Isolates the leader and restarts all other nodes, so that they forget its lease and can vote immediately.
+/// Isolates the leader and restarts all other nodes, which can vote immediately if they forget its lease.
 async fn old_leader_and_new_followers(world: &SharedWorld) {
     let leader = world.await_leader().await;
     world.isolate(leader);

@@ -1,0 +1,54 @@
+//! Starts and stops the heartbeat and election timers of a replica. `node::quiescence` decides when.
+
+use std::sync::atomic::Ordering;
+
+use crate::group::Group;
+
+impl Group {
+    /// Marks the group as active and restarts its timers, except on a follower: the follower's request wakes
+    /// the leader, which then wakes the follower.
+    pub(crate) fn wake(&self) {
+        self.activity.fetch_add(1, Ordering::Relaxed);
+        self.pace.set_idle(false);
+        if self.is_quiesced() && self.leader_id().is_none_or(|leader| leader == self.id) {
+            self.start_timers();
+        }
+    }
+
+    /// Unquiesces the group after a message from a leader or candidate.
+    pub(crate) fn wake_by_leader(&self) {
+        if self.is_quiesced() {
+            self.start_timers();
+        }
+    }
+
+    /// Unquiesces the group. A follower that has not heard from its leader recently campaigns at once.
+    pub(crate) fn start_timers(&self) {
+        self.start_heartbeat_timer();
+        self.update_election_timer();
+    }
+
+    /// Unquiesces the group. The caller must call [`Group::update_election_timer`] afterwards.
+    pub(crate) fn start_heartbeat_timer(&self) {
+        self.activity.fetch_add(1, Ordering::Relaxed);
+        self.pace.set_idle(false);
+        let _switching = self.quiesced_term.lock();
+        self.quiesced.store(false, Ordering::Release);
+        self.raft.runtime_config().tick(true);
+    }
+
+    /// Runs the election timer unless the group is quiesced, and recomputes its deadline at the current pace.
+    pub(crate) fn update_election_timer(&self) {
+        let _switching = self.quiesced_term.lock();
+        self.raft.runtime_config().elect(!self.is_quiesced());
+    }
+
+    /// Quiesces the group under the leader of `term`.
+    pub(crate) fn stop_timers(&self, term: u64) {
+        let mut switching = self.quiesced_term.lock();
+        *switching = term;
+        self.quiesced.store(true, Ordering::Release);
+        self.raft.runtime_config().tick(false);
+        self.raft.runtime_config().elect(false);
+    }
+}
