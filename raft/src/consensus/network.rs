@@ -290,6 +290,7 @@ pub(crate) fn append_to_wire(request: &AppendEntriesRequest<Consensus>) -> wire:
         previous: request.prev_log_id.as_ref().map(log_id_to_wire),
         committed: request.leader_commit.as_ref().map(log_id_to_wire),
         entries: entries.collect(),
+        is_confirmation: false,
     }
 }
 

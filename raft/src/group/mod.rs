@@ -213,9 +213,9 @@ pub struct Group {
     pub(crate) voted_term: Arc<AtomicU64>,
     /// Scales the configured Raft timings to the network.
     pub(crate) pace: Arc<Pace>,
-    /// Whether the group is quiesced: ticks are off because it is idle and all replicas are caught up.
+    /// Whether the group is quiesced: timers are off because it is idle and all replicas are caught up.
     pub(crate) quiesced: AtomicBool,
-    /// The term in which the group last quiesced. Locked while ticks are switched on or off.
+    /// The term in which the group last quiesced. Locked while timers are switched on or off.
     pub(crate) quiesced_term: Mutex<u64>,
     /// Lease expiry timers, while this replica is the leader.
     pub(crate) lease_timer: Mutex<LeaseTimer>,
@@ -282,6 +282,12 @@ impl Group {
         let is_current =
             self.voted_term.load(Ordering::Acquire) <= vote_to_wire(&metrics.vote).term;
         metrics.current_leader.filter(|_| is_current)
+    }
+
+    /// Whether this replica has accepted the leader with this vote, and has not voted in a later term.
+    pub(crate) fn follows(&self, leader: &Vote) -> bool {
+        self.stored_vote() == *leader
+            && self.voted_term.load(Ordering::Acquire) == vote_to_wire(leader).term
     }
 
     /// The last vote that this replica has synced to disk.
@@ -673,7 +679,7 @@ impl Group {
         base_timeout + 2 * self.pace.rpc_margin()
     }
 
-    /// Whether the replica is quiesced: its ticks are off because the range is idle.
+    /// Whether the replica is quiesced: its timers are off because the range is idle.
     pub fn is_quiesced(&self) -> bool {
         self.quiesced.load(Ordering::Relaxed)
     }

@@ -18,6 +18,7 @@ use futures::stream::FuturesUnordered;
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
+use openraft::raft::linearizable_read::LinearizerOption;
 use parking_lot::Mutex;
 use quorate_cluster::node_clock::NodeClock;
 use quorate_cluster::replica_ids::{generation_of, node_of};
@@ -29,6 +30,7 @@ use quorate_storage::log::GroupLog;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId};
 use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 
 use crate::consensus::network::ReplicationState;
 use crate::consensus::pace::Pace;
@@ -45,6 +47,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// If the majority is far, rounds overlap, and this many start per round trip. Otherwise a read would take
 /// two round trips.
 const FAR_ROUNDS: u32 = 8;
+/// For this long, rounds ask only the majority that responded first.
+const FASTEST_MAJORITY_TTL: Duration = Duration::from_millis(100);
+/// Such a round asks the other voters too if it takes this much longer than two round trips.
+const HEDGE_DELAY: Duration = Duration::from_millis(5);
 
 type Waiter = oneshot::Sender<Result<Barrier, ReadError>>;
 
@@ -149,6 +155,8 @@ struct Inner {
     transfer_term: AtomicU64,
     /// Whether the next round must involve openraft, to renew its leader lease.
     must_renew_lease: AtomicBool,
+    /// The members that confirmed a recent round, and when they were chosen.
+    fastest_majority: Mutex<Option<(Instant, BTreeSet<u64>)>>,
     faulty_leases: FaultyLeases,
 }
 
@@ -179,6 +187,7 @@ impl ReadRounds {
                 state: Mutex::default(),
                 transfer_term: AtomicU64::new(0),
                 must_renew_lease: AtomicBool::new(false),
+                fastest_majority: Mutex::default(),
                 faulty_leases: FaultyLeases::new(clock),
             }),
         }
@@ -283,9 +292,7 @@ impl Inner {
 
     /// The leader's round: a majority confirms that no newer leader has been elected.
     ///
-    /// openraft's own round is not sufficient. It counts the response to an AppendEntries sent before the
-    /// read if a later request ends at the same entry, so two delayed responses could confirm a leader that
-    /// was deposed long ago.
+    /// Safety relies only on [`Inner::is_confirmed`], never on openraft's lease or heartbeats.
     async fn confirm_as_leader(&self) -> Result<Barrier, ReadError> {
         let round = async {
             let round = tokio::time::timeout(self.timeout(), self.round());
@@ -379,12 +386,10 @@ impl Inner {
 
     /// The read index: the commit index, or the index of the leader's first entry.
     async fn read_index(&self) -> Result<Barrier, ReadError> {
-        let mut read = self.raft.get_read_log_id(ReadPolicy::LeaseRead).await;
-        if let Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) = read {
-            read = self.raft.get_read_log_id(ReadPolicy::ReadIndex).await;
-        }
-        match read {
-            Ok((read, _applied)) => Ok(Barrier::at(read.log_id())),
+        // Any acknowledgement within openraft's lease suffices, including that of a heartbeat in flight.
+        let within_lease = LinearizerOption::new(None, true);
+        match self.raft.get_read_linearizer(within_lease).await {
+            Ok(read) => Ok(Barrier::at(read.read_log_id().log_id())),
             Err(RaftError::APIError(error)) => Err(match error {
                 LinearizableReadError::ForwardToLeader(forward) => ReadError::NotLeader {
                     hint: forward.leader_id.map(node_of),
@@ -395,8 +400,9 @@ impl Inner {
         }
     }
 
-    /// Sends each voter an empty AppendEntries. A voter that accepts it has seen no higher term, so a
+    /// Sends voters an empty AppendEntries. A voter that accepts it has seen no higher term, so a
     /// majority proves that no newer leader existed when this was called (Ongaro's dissertation, 6.4).
+    /// Voters outside the fastest majority of a recent round are asked only if that majority is late.
     async fn is_confirmed(&self, leader_state: &LeaderState) -> bool {
         if is_planted(Bug::LeaseReads) {
             return true;
@@ -407,20 +413,30 @@ impl Inner {
         }
         let append = wire::AppendRequest {
             vote: Some(vote_to_wire(&leader_state.vote)),
+            is_confirmation: true,
             ..wire::AppendRequest::default()
         };
         let timeout = RESEND_AFTER + 2 * self.pace.rpc_margin();
         let voters: BTreeSet<u64> = leader_state.voters.iter().flatten().copied().collect();
+        let fastest = self.fastest_majority.lock().clone();
+        let fastest = fastest.filter(|(chosen, _)| chosen.elapsed() < FASTEST_MAJORITY_TTL);
+        let fastest = fastest.map(|(_, members)| members);
         let mut responses: FuturesUnordered<_> = voters
             .into_iter()
             .filter(|id| *id != self.member.id)
             .map(|voter| {
+                let is_spare = fastest.as_ref().is_some_and(|it| !it.contains(&voter));
                 let to = (node_of(voter), generation_of(voter));
                 let (class, body) = (Class::Consensus, Body::Append(append.clone()));
-                let response = self
-                    .calls
-                    .call_replica(to, class, self.range.0, body, timeout);
-                async move { (voter, response.await) }
+                async move {
+                    if is_spare {
+                        tokio::time::sleep(HEDGE_DELAY + 2 * self.pace.majority_round_trip()).await;
+                    }
+                    let response = self
+                        .calls
+                        .call_replica(to, class, self.range.0, body, timeout);
+                    (voter, response.await)
+                }
             })
             .collect();
         let mut confirmed = BTreeSet::from([self.member.id]);
@@ -434,6 +450,9 @@ impl Inner {
                 Some(_) => {}
                 None => return false,
             }
+        }
+        if fastest.as_ref() != Some(&confirmed) {
+            *self.fastest_majority.lock() = Some((Instant::now(), confirmed));
         }
         true
     }

@@ -22,7 +22,9 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::consensus::log_conflict::LogConflict;
+use crate::consensus::network::append_result_to_wire;
 use crate::consensus::pace::RoundTrips;
+use crate::consensus::types::vote_from_wire;
 use crate::node::Inner;
 use crate::node::connectivity::PeerReports;
 use crate::node::disks::DiskFault;
@@ -386,6 +388,13 @@ impl Inner {
         // Earlier releases can send one, and openraft asserts that it never receives it.
         if !request.vote.unwrap_or_default().committed {
             return self.refuse(from, range, id, "the leader's vote is not committed");
+        }
+        let leader = vote_from_wire(&request.vote.unwrap_or_default());
+        if request.is_confirmation && group.follows(&leader) {
+            let success = Body::AppendResponse(append_result_to_wire(&Ok(None)));
+            return self
+                .calls
+                .respond(from, Class::Consensus, range.0, id, success);
         }
         let append = QueuedAppend::new(group, id, request);
         let mut append_queues = self.inbound.append_queues.lock();

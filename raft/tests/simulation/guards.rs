@@ -63,7 +63,8 @@ pub fn deliver(
     handler.receive(node_id(from), vec![envelope]);
 }
 
-fn vote(term: u64, leader: usize) -> Option<wire::Vote> {
+/// The vote of the leader of `term`.
+pub fn vote(term: u64, leader: usize) -> Option<wire::Vote> {
     Some(wire::Vote {
         term,
         node: node_id(leader).0,
@@ -270,6 +271,7 @@ fn conflicting_append(last: wire::LogId, term: u64, leader: usize) -> Body {
         previous: Some(previous),
         committed: None,
         entries: vec![entry],
+        is_confirmation: false,
     })
 }
 

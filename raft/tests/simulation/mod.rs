@@ -25,6 +25,7 @@ mod log_budget;
 mod partition;
 mod power;
 mod quiescence;
+mod read_confirmation;
 mod restarts;
 mod sender;
 mod slow_apply;
