@@ -96,7 +96,8 @@ fn quorum_requests_continue_during_splits() {
             for turn in (0..).take_while(|turn| *turn < 300 || !stop.load(Ordering::Relaxed)) {
                 let key = format!("{:03}/{node}", turn * 7 % 200);
                 let value = (turn % 5 != 0).then(|| turn.to_string());
-                write(world, node, &key, value.as_deref(), "eventual").await;
+                // A sloppy quorum may count a stand-in for a primary that does not serve the range yet.
+                write(world, node, &key, value.as_deref(), "eventual,strict").await;
                 let read = v1::GetRequest {
                     consistency: level("eventual"),
                     ..get(KEYSPACE, &key)

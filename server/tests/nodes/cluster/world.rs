@@ -250,6 +250,7 @@ pub fn at_level(request: Request, text: &str) -> Request {
 pub fn level(text: &str) -> Option<v1::Consistency> {
     let rung = |text: &str| {
         let (name, budget) = text.trim().split_once('@').unwrap_or((text.trim(), "0"));
+        let (name, strict) = (name.trim_end_matches(",strict"), name.ends_with(",strict"));
         let copies = match name {
             "eventual:one" => v1::Copies::One,
             _ => v1::Copies::Unspecified,
@@ -268,6 +269,7 @@ pub fn level(text: &str) -> Option<v1::Consistency> {
             staleness_max_ms,
             budget_ms,
             copies: copies as i32,
+            strict,
             ..v1::Rung::default()
         }
     };
