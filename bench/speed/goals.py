@@ -4,9 +4,10 @@
     cargo build --release
     bench/speed/goals.py target/release/quorate --baseline OLD --etcd ETCD --etcd-benchmark TOOL [--short]
 
-Prints a Markdown table of medians, with the lowest and highest round in parentheses, and plots latency
-against throughput. Progress goes to standard error. Only one cluster runs at a time. A cell whose program
-is missing reads "not measured". The exit code is 1 if a measurement failed, but not for a missed goal.
+Prints a Markdown table of medians, with their 95 % confidence intervals, and plots latency
+against throughput. Progress goes to standard error. Only one cluster is under load at a time. A cell
+whose program is missing reads "not measured". The exit code is 1 if a measurement failed, but not for a
+missed goal.
 """
 
 import argparse
@@ -15,7 +16,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import fields
 from pathlib import Path
 
@@ -76,7 +78,7 @@ def progress(text: str) -> None:
 
 def available_servers(name: str, options: argparse.Namespace) -> dict[str, str]:
     """Returns the binary of each store for which the group can be measured, and reports the others."""
-    if name == "etcd" and not shutil.which(options.etcd_benchmark):
+    if name in ("etcd", "reads") and not shutil.which(options.etcd_benchmark):
         progress(f"{name}: not measured, because --etcd-benchmark does not name a program")
         return {}
     binaries = {CURRENT: options.binary, BASELINE: options.baseline, ETCD: options.etcd}
@@ -89,20 +91,34 @@ def available_servers(name: str, options: argparse.Namespace) -> dict[str, str]:
     return servers
 
 
+@contextmanager
+def reported(store: str) -> Iterator[None]:
+    """Reports and suppresses the failure of a measurement."""
+    try:
+        yield
+    except (BenchmarkError, OSError, subprocess.CalledProcessError) as error:
+        progress(f"error: {store}: {error}")
+
+
 def measure(name: str, servers: Mapping[str, str], settings: Settings, repetitions: int) -> list[Round]:
-    """Runs a group's rounds. A failed measurement is reported, and omitted from its round."""
-    rounds: list[Round] = [{} for _ in range(repetitions)]
-    order = list(servers)
-    for number, results in enumerate(rounds, 1):
-        for store in order:
-            progress(f"{name}: round {number} of {repetitions}, {store}")
-            try:
-                results[store] = GROUPS[name].stores[store](servers[store], settings)
-            except (BenchmarkError, OSError, subprocess.CalledProcessError) as error:
-                progress(f"error: {error}")
-        # A drift in the machine's speed must not favor one store.
-        order.reverse()
-    return rounds
+    """Runs a group's rounds, and returns the figures of each turn. A failed measurement is omitted."""
+    group, order = GROUPS[name], list(servers)
+    turns: list[Round] = []
+    for number in range(1, repetitions + 1):
+        progress(f"{name}: round {number} of {repetitions}")
+        with ExitStack() as stack:
+            prepared = {}
+            for store in order:
+                with reported(store):
+                    prepared[store] = stack.enter_context(group.stores[store](servers[store], settings))
+            for _ in range(group.turns):
+                turns.append({})
+                for store in filter(prepared.__contains__, order):
+                    with reported(store):
+                        turns[-1][store] = prepared[store]()
+                # A drift in the machine's speed must not favor one store.
+                order.reverse()
+    return turns
 
 
 def main() -> int:

@@ -9,7 +9,7 @@ from harness.load import paired_ratio
 from harness.perf import component_of
 from harness.processes import BenchmarkError
 from report import plot, ycsb
-from report.table import BASELINE, CURRENT, ETCD, Round, Row, lines
+from report.table import BASELINE, CURRENT, ETCD, Round, Row, lines, median_interval
 
 ROUNDS: list[Round] = [
     {CURRENT: {"a": 10, "b": 5}, BASELINE: {"a": 1, "b": 1, "errors": 7}},
@@ -25,6 +25,11 @@ def test_ratios_use_only_figures_of_the_same_round() -> None:
         "| figures | 4.00x (2.00 to 18.0) | 1.00x |  | at most 3x: **missed** |",
         "| failed requests in these loads |  | 7 |  | |",
     ]
+
+
+@pytest.mark.parametrize(("count", "ranks"), [(1, (1, 1)), (8, (1, 8)), (9, (2, 8)), (100, (40, 61))])
+def test_the_interval_of_a_median_narrows_with_more_values(count: int, ranks: tuple[int, int]) -> None:
+    assert median_interval(range(count, 0, -1)) == ranks
 
 
 def test_a_row_without_figures_has_no_verdict() -> None:

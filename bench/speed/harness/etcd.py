@@ -22,8 +22,6 @@ REQUESTS_PER_SECOND = 10_000
 READ_KEY = "read"
 PUTS = ["put", "--key-size=16", f"--val-size={VALUE_BYTES}", "--key-space-size=10000"]
 READS = ["range", READ_KEY, "--consistency=l"]
-# The cheapest request: it costs only the tool, gRPC and one lookup in memory.
-EMPTY_READS = ["range", "absent", "--consistency=s"]
 
 
 @contextmanager

@@ -1,25 +1,35 @@
 """The rows of the table and their goals, grouped by the measurement that produces them."""
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 
 from report import measurements, ycsb
 from report.settings import Settings
 from report.table import BASELINE, CURRENT, ETCD, Figures, Row
 
-Measurement = Callable[[str, Settings], Figures]
+# Prepares a server, and yields the function that measures one turn.
+Measurement = Callable[[str, Settings], AbstractContextManager[Callable[[], Figures]]]
+# Starts and stops its own clusters.
+Standalone = Callable[[str, Settings], Figures]
 
 
 @dataclass(frozen=True)
 class Group:
-    """The measurement for each store, and the rows that show its figures."""
+    """The measurement for each store, the rows that show its figures, and the turns in a round."""
 
     stores: dict[str, Measurement]
     rows: list[Row]
+    turns: int = 1
 
 
-def _both(measurement: Measurement) -> dict[str, Measurement]:
-    return {CURRENT: measurement, BASELINE: measurement}
+def _standalone(measure: Standalone) -> Measurement:
+    return lambda server, settings: nullcontext(partial(measure, server, settings))
+
+
+def _both(measure: Standalone) -> dict[str, Measurement]:
+    return dict.fromkeys((CURRENT, BASELINE), _standalone(measure))
 
 
 GROUPS = {
@@ -75,7 +85,7 @@ GROUPS = {
         _both(measurements.idle_memory), [Row("memory per idle range, KB", "kilobytes", at_most=64)]
     ),
     "etcd": Group(
-        {**_both(measurements.etcd_api), ETCD: measurements.etcd_itself},
+        {**_both(measurements.etcd_api), ETCD: _standalone(measurements.etcd_itself)},
         [
             Row("etcd's benchmark, puts/s", "puts"),
             Row("… relative to etcd", "puts", per_store=ETCD, at_least=3),
@@ -83,12 +93,20 @@ GROUPS = {
             Row("… relative to three nodes of etcd", "unreplicated puts", per="puts", per_store=ETCD),
             Row("the same with `put_floor`: gRPC, three logs and redb, without Raft", "floor puts"),
             Row("… relative to etcd", "floor puts", per="puts", per_store=ETCD),
+        ],
+    ),
+    # Reads leave no background work, so the stores can stay up and take short turns. That cancels more drift.
+    "reads": Group(
+        {
+            CURRENT: measurements.quorate_reads,
+            BASELINE: measurements.quorate_reads,
+            ETCD: measurements.etcd_reads,
+        },
+        [
             Row("etcd's benchmark, linearizable reads/s", "reads"),
             Row("… relative to etcd", "reads", per_store=ETCD, at_least=1.8),
-            Row("etcd's benchmark, serializable reads/s of an absent key", "empty"),
-            Row("… relative to etcd's puts", "empty", per="puts", per_store=ETCD),
-            Row("… relative to etcd's linearizable reads", "empty", per="reads", per_store=ETCD),
         ],
+        turns=10,
     ),
     "join": Group(
         _both(measurements.joining_node),
@@ -105,5 +123,5 @@ GROUPS = {
             for level in ycsb.LEVELS
         ],
     ),
-    "plot": Group({CURRENT: ycsb.curves}, []),
+    "plot": Group({CURRENT: _standalone(ycsb.curves)}, []),
 }

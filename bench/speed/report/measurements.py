@@ -8,7 +8,8 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
@@ -159,32 +160,53 @@ def idle_memory(server: str, settings: Settings) -> Figures:
 
 
 def etcd_api(server: str, settings: Settings) -> Figures:
-    """Runs etcd's benchmark against Quorate."""
+    """Measures puts to Quorate with etcd's benchmark."""
     with settings.cluster(server) as cluster:
-        figures = _etcd_benchmark(cluster.etcd_endpoints, settings)
+        figures = _etcd_puts(cluster.etcd_endpoints, settings)
     # An upper bound: with replication, the same cores must do this work and more.
     with local_cluster(server, ["--nodes", "1"]) as cluster:
-        etcd.prepare(cluster.etcd_endpoints)
-        figures["unreplicated puts"] = _etcd_rate(cluster.etcd_endpoints, etcd.PUTS, settings)
+        figures["unreplicated puts"] = _etcd_puts(cluster.etcd_endpoints, settings)["puts"]
     if shutil.which(settings.put_floor) and server == settings.binary:
         with etcd.local_put_floor(settings.put_floor, FLOOR_WINDOW) as endpoints:
-            # The other servers have also handled requests before their puts are measured.
-            _etcd_rate(endpoints, etcd.PUTS, replace(settings, seconds=settings.seconds / 4))
-            figures["floor puts"] = _etcd_rate(endpoints, etcd.PUTS, settings)
+            figures["floor puts"] = _warm_put_rate(endpoints, settings)
     return figures
 
 
 def etcd_itself(server: str, settings: Settings) -> Figures:
-    """Runs etcd's benchmark against etcd."""
+    """Measures puts to etcd with its benchmark."""
     with etcd.local_etcd(server) as endpoints:
-        return _etcd_benchmark(endpoints, settings)
+        return _etcd_puts(endpoints, settings)
 
 
-def _etcd_benchmark(endpoints: Sequence[str], settings: Settings) -> Figures:
+def _etcd_puts(endpoints: Sequence[str], settings: Settings) -> Figures:
     etcd.prepare(endpoints)
-    # Puts run last, because their flush would slow down the next workload.
-    workloads = {"empty": etcd.EMPTY_READS, "reads": etcd.READS, "puts": etcd.PUTS}
-    return {name: _etcd_rate(endpoints, workload, settings) for name, workload in workloads.items()}
+    return {"puts": _warm_put_rate(endpoints, settings)}
+
+
+def _warm_put_rate(endpoints: Sequence[str], settings: Settings) -> float:
+    _etcd_rate(endpoints, etcd.PUTS, replace(settings, seconds=settings.seconds / 4))
+    return _etcd_rate(endpoints, etcd.PUTS, settings)
+
+
+@contextmanager
+def quorate_reads(server: str, settings: Settings) -> Iterator[Callable[[], Figures]]:
+    """Starts Quorate, and yields a turn of linearizable reads with etcd's benchmark."""
+    with settings.cluster(server) as cluster:
+        yield _read_turn(cluster.etcd_endpoints, settings)
+
+
+@contextmanager
+def etcd_reads(server: str, settings: Settings) -> Iterator[Callable[[], Figures]]:
+    """Starts etcd, and yields a turn of linearizable reads with its benchmark."""
+    with etcd.local_etcd(server) as endpoints:
+        yield _read_turn(endpoints, settings)
+
+
+def _read_turn(endpoints: Sequence[str], settings: Settings) -> Callable[[], Figures]:
+    etcd.prepare(endpoints)
+    return lambda: {
+        "reads": _etcd_rate(endpoints, etcd.READS, replace(settings, seconds=settings.seconds / 2))
+    }
 
 
 def _etcd_rate(endpoints: Sequence[str], workload: Sequence[str], settings: Settings) -> float:

@@ -1,5 +1,6 @@
 """Formats the rounds of measurements as a Markdown table. Ratios are computed within each round."""
 
+import math
 import statistics
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -39,11 +40,11 @@ class Row:
         ]
 
     def cell(self, rounds: Sequence[Round], store: str) -> str:
-        """Formats the median, with the lowest and highest value if they differ."""
+        """Formats the median, with its confidence interval unless that is a single value."""
         values = self.values(rounds, store)
         if not values:
             return NOT_MEASURED
-        low, high = _number(min(values)), _number(max(values))
+        low, high = map(_number, median_interval(values))
         return _number(statistics.median(values)) + self.unit + (f" ({low} to {high})" if low != high else "")
 
     def goal(self, rounds: Sequence[Round]) -> str:
@@ -72,6 +73,16 @@ def lines(rows: Sequence[Row], rounds: Sequence[Round], stores: Sequence[str]) -
     if any(errors):
         cells = [f"{total:,.0f}" if total else "" for total in errors]
         yield f"| failed requests in these loads | {' | '.join(cells)} | |"
+
+
+def median_interval(values: Sequence[float]) -> tuple[float, float]:
+    """Returns a 95 % confidence interval of the median. For up to eight values, it is their whole range."""
+    ordered, count = sorted(values), len(values)
+    dropped = 0
+    # The number of values below the true median is binomially distributed.
+    while sum(math.comb(count, below) for below in range(dropped + 2)) / 2**count <= 0.025:
+        dropped += 1
+    return ordered[dropped], ordered[-1 - dropped]
 
 
 def _number(value: float) -> str:
