@@ -1,8 +1,8 @@
 //! Check-quorum, the timeout of a leadership transfer, and progress tracking for one Raft group.
 //!
-//! openraft never makes a leader step down by itself. A leader that has lost its quorum keeps sending
-//! heartbeats, which keeps every follower that receives them from voting. A leader whose transfer
-//! request was lost rejects all requests for the rest of its term. The checks here end both states.
+//! A leader that has lost its quorum keeps sending heartbeats, which keeps every follower that receives them
+//! from voting. A leader whose transfer request was lost rejects all requests until its term ends, and openraft
+//! ends it only if a majority grants the leader a pre-vote. The checks here end both states.
 //! They affect liveness only. The node runs them once per node heartbeat on each active group.
 
 use std::sync::Arc;
@@ -131,6 +131,11 @@ impl Group {
 
     /// Steps down if a leadership transfer has not ended this leader's term in time.
     pub(crate) fn check_transfer(&self) {
+        if is_planted(Bug::TransferWithoutTimeout) {
+            // openraft's own timeout of a transfer is the leader's election timer.
+            let may_campaign = !self.is_leader() && !self.is_quiesced();
+            self.raft.runtime_config().elect(may_campaign);
+        }
         let mut transfer = self.leadership.transfer.lock();
         let Some(started) = *transfer else { return };
         if self.leader_term() != Some(started.term) {
