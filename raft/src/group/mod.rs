@@ -704,7 +704,7 @@ impl Group {
         member: u64,
         deadline: Instant,
     ) -> Result<(), ProposeError> {
-        // openraft would stop serving for the rest of the term, and never campaign.
+        // The replica is already the leader, and a transfer would disable its reads for the rest of the term.
         if member == self.id {
             return Ok(());
         }

@@ -292,7 +292,7 @@ impl Inner {
 
     /// The leader's round: a majority confirms that no newer leader has been elected.
     ///
-    /// Safety relies only on [`Inner::is_confirmed`], never on openraft's lease or heartbeats.
+    /// Only responses to [`Inner::is_confirmed`] count. openraft's lease and heartbeats may predate the read.
     async fn confirm_as_leader(&self) -> Result<Barrier, ReadError> {
         let round = async {
             let round = tokio::time::timeout(self.timeout(), self.round());

@@ -28,7 +28,8 @@ impl Group {
         self.update_election_timer();
     }
 
-    /// Unquiesces the group. The caller must call [`Group::update_election_timer`] afterwards.
+    /// Unquiesces the group, but leaves its election timer off. The caller must call
+    /// [`Group::update_election_timer`] afterwards.
     pub(crate) fn start_heartbeat_timer(&self) {
         self.activity.fetch_add(1, Ordering::Relaxed);
         self.pace.set_idle(false);

@@ -356,12 +356,8 @@ impl Inner {
     }
 
     pub(crate) fn refuse(&self, from: NodeId, range: RangeId, id: u64, problem: &str) {
-        let failure = Body::Failure(wire::Failure {
-            problem: problem.to_string(),
-            answer_bytes: 0,
-        });
         self.calls
-            .respond(from, Class::Consensus, range.0, id, failure);
+            .respond(from, Class::Consensus, range.0, id, failure(problem));
     }
 
     /// Each peer's AppendEntries requests go through one queue, in order, because openraft pipelines them.
@@ -374,10 +370,11 @@ impl Inner {
             self.stop_replica(range, conflict);
             return self.refuse(from, range, id, &conflict.to_string());
         }
-        // openraft can pair an old vote with a later leader's commit index, and would then treat this
-        // replica's own last entries as committed.
+        let vote = request.vote.unwrap_or_default();
+        // Earlier releases can pair an old vote with a later leader's commit index. openraft would then treat
+        // this replica's own last entries as committed.
         let term_of = |id: Option<wire::LogId>| id.map_or(0, |id| id.term);
-        if term_of(request.committed) > request.vote.unwrap_or_default().term {
+        if term_of(request.committed) > vote.term {
             return self.refuse(
                 from,
                 range,
@@ -386,11 +383,10 @@ impl Inner {
             );
         }
         // Earlier releases can send one, and openraft asserts that it never receives it.
-        if !request.vote.unwrap_or_default().committed {
+        if !vote.committed {
             return self.refuse(from, range, id, "the leader's vote is not committed");
         }
-        let leader = vote_from_wire(&request.vote.unwrap_or_default());
-        if request.is_confirmation && group.follows(&leader) {
+        if request.is_confirmation && group.follows(&vote_from_wire(&vote)) {
             let success = Body::AppendResponse(append_result_to_wire(&Ok(None)));
             return self
                 .calls
