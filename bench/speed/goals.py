@@ -4,10 +4,10 @@
     cargo build --release
     bench/speed/goals.py target/release/quorate --baseline OLD --etcd ETCD --etcd-benchmark TOOL [--short]
 
-Prints a Markdown table of medians, with their 95 % confidence intervals, and plots latency
-against throughput. Progress goes to standard error. Only one cluster is under load at a time. A cell
-whose program is missing reads "not measured". The exit code is 1 if a measurement failed, but not for a
-missed goal.
+Prints a Markdown table of medians, and plots latency against throughput. Parentheses hold the range of the
+values, or a 95 % confidence interval if there are nine or more. Progress goes to standard error. Only one
+cluster is under load at a time. A cell whose program is missing reads "not measured". The exit code is 1 if a
+measurement failed, but not for a missed goal.
 """
 
 import argparse

@@ -40,7 +40,7 @@ class Row:
         ]
 
     def cell(self, rounds: Sequence[Round], store: str) -> str:
-        """Formats the median, with its confidence interval unless that is a single value."""
+        """Formats the median, with `median_interval` unless that is a single value."""
         values = self.values(rounds, store)
         if not values:
             return NOT_MEASURED
@@ -76,7 +76,7 @@ def lines(rows: Sequence[Row], rounds: Sequence[Round], stores: Sequence[str]) -
 
 
 def median_interval(values: Sequence[float]) -> tuple[float, float]:
-    """Returns a 95 % confidence interval of the median. For up to eight values, it is their whole range."""
+    """Returns a 95 % confidence interval of the median, or the range of fewer than nine values."""
     ordered, count = sorted(values), len(values)
     dropped = 0
     # The number of values below the true median is binomially distributed.
