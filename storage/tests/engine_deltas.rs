@@ -108,6 +108,61 @@ async fn power_failures_during_flushes_and_compactions_lose_nothing() {
     }
 }
 
+/// An engine that keeps many runs, with all keys written once.
+async fn with_slow_compaction(cleaned_runs_max: usize) -> (TestEngine, Model) {
+    let options = EngineOptions {
+        deltas: DeltaOptions {
+            runs_per_pass: 40,
+            cleaned_runs_max,
+            ..options().deltas
+        },
+        collect_records_max: 8,
+        ..large_steps()
+    };
+    let (opened, mut model) = (TestEngine::new(&SimDisk::new(), options), Model::default());
+    for key in 0..KEYS {
+        let change = model.put(key, vec![7; 200].into());
+        opened.table.apply(model.position, vec![change]);
+    }
+    opened.table.flush_all(vec![]).await.unwrap();
+    (opened, model)
+}
+
+#[tokio::test(start_paused = true)]
+async fn copied_rows_that_await_removal_never_hide_a_write() {
+    for seed in seeds(2) {
+        let (opened, mut model) = with_slow_compaction(2).await;
+        let mut rng = SeededRng::new(seed);
+        for _ in 0..50 {
+            write(&opened.table, &mut model, &mut rng, 150);
+            opened.table.flush_all(vec![]).await.unwrap();
+            assert_matches(&opened.table, &model);
+        }
+        assert!(opened.engine.stats().delta_runs > 10);
+        compact_all(&opened).await;
+        assert_matches(&opened.table, &model);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cleaning_few_runs_per_step_writes_fewer_bytes() {
+    let written_bytes = async |cleaned_runs_max| {
+        let (opened, mut model) = with_slow_compaction(cleaned_runs_max).await;
+        let mut rng = SeededRng::new(1);
+        for _ in 0..60 {
+            for _ in 0..150 {
+                let change = model.put(rng.below(KEYS), vec![7; 200].into());
+                opened.table.apply(model.position, vec![change]);
+            }
+            opened.table.flush_all(vec![]).await.unwrap();
+        }
+        compact_all(&opened).await;
+        opened.engine.stats().written_bytes
+    };
+    let (all, few) = (written_bytes(usize::MAX).await, written_bytes(4).await);
+    assert!(few * 10 < all * 8, "{few} of {all}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn import_replaces_the_rows_in_runs() -> Result<(), EngineError> {
     let (source, model) = with_runs(&SimDisk::new(), 1).await;

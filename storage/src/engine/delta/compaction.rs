@@ -10,13 +10,14 @@ use redb::ReadableTableMetadata;
 use tokio::time::Instant;
 
 use super::DeltaOptions;
-use super::rows::RowSnapshot;
+use super::removal::Removals;
+use super::rows::{Copied, RowSnapshot};
 use crate::engine::EngineOptions;
 use crate::engine::error::EngineError;
 use crate::engine::file::EngineFile;
 
 /// A step moves this many times the rows of a garbage collection step. Steps are large because
-/// each one rewrites a few pages of every run.
+/// each one rewrites a few pages of many runs.
 const STEP_ROWS_FACTOR: usize = 8;
 /// A step that has moved this many keys ends early if more urgent work waits for the file.
 const INTERRUPTED_STEP_KEYS_MIN: usize = 1024;
@@ -30,6 +31,7 @@ const IDLE_FLUSH_INTERVALS: u32 = 2;
 pub(in crate::engine) struct Compactor {
     /// The key at which the next step starts.
     cursor: Vec<u8>,
+    removals: Removals,
     /// The number of runs that the file had ever had at the last step.
     runs_created: u64,
     /// Rows to move before the next flush.
@@ -50,6 +52,9 @@ impl Compactor {
     }
 
     /// Performs one step if one is due. Returns whether it did.
+    ///
+    /// # Errors
+    /// The transaction failed. No further step may follow, because it would remove rows that were not copied.
     pub(in crate::engine) fn step(
         &mut self,
         file: &EngineFile,
@@ -58,32 +63,36 @@ impl Compactor {
         self.schedule(&file.view().rows, options)?;
         let step_rows = options.collect_records_max.max(1) * STEP_ROWS_FACTOR;
         let is_behind = self.is_behind();
-        let keys_max = if is_behind {
-            self.debt_rows.min(step_rows as u64) as usize
+        let rows_max = if is_behind {
+            self.debt_rows.min(step_rows as u64)
         } else if self.time_until_idle() == Some(Duration::ZERO) && !file.has_frozen() {
-            step_rows
+            step_rows as u64
         } else {
             return Ok(false);
         };
         let writer = file.writer()?;
         let transaction = writer.begin()?;
         let mut tables = writer.tables(&transaction)?;
-        let rows_before = tables.rows.delta_rows()?;
         // On a cold page cache, a whole step takes seconds.
-        let is_done = |keys| {
-            keys >= keys_max
-                || keys >= INTERRUPTED_STEP_KEYS_MIN
-                    && keys % INTERRUPTION_CHECK_KEYS == 0
+        let is_done = |copied: &Copied| {
+            copied.rows >= rows_max
+                || copied.keys >= INTERRUPTED_STEP_KEYS_MIN
+                    && copied.keys.is_multiple_of(INTERRUPTION_CHECK_KEYS)
                     && (file.has_urgent_work() || !is_behind && file.has_frozen())
         };
-        let next = tables
-            .rows
-            .compact(&mut tables.meta, &self.cursor, is_done)?;
-        let moved = rows_before - tables.rows.delta_rows()?;
+        // A new pass would copy the rows that the last one has not removed yet.
+        let is_ending_pass = self.cursor.is_empty() && self.removals.has_queued();
+        if !is_ending_pass {
+            let copied = tables.rows.copy_to_current(&self.cursor, is_done)?;
+            let end = copied.next_key.as_deref();
+            self.removals.add(tables.rows.runs(), &self.cursor, end);
+            self.cursor = copied.next_key.unwrap_or_default();
+            self.debt_rows = self.debt_rows.saturating_sub(copied.rows);
+        }
+        let intervals = self.removals.take(options.deltas.cleaned_runs_max.max(1));
+        tables.rows.remove_copied(&mut tables.meta, intervals)?;
         drop(tables);
         writer.commit(transaction, &[])?;
-        self.cursor = next.unwrap_or_default();
-        self.debt_rows = self.debt_rows.saturating_sub(moved);
         Ok(true)
     }
 

@@ -80,6 +80,11 @@ impl<'a> Rows<'a> {
         }
     }
 
+    /// The number of sources that have the key of the last row.
+    pub(super) fn sources_of_last_key(&self) -> usize {
+        self.consumed.len()
+    }
+
     /// Reads the next row of a source.
     fn read(&mut self, index: usize) -> Result<Option<Row<'a>>, EngineError> {
         let source = &mut self.sources[index];

@@ -10,13 +10,14 @@
 //! - `rows` reads and writes the runs and `current` as one table, and `iterator` merges them.
 //! - `policy` decides which memtables go to a run.
 //! - `prefetch` reads the records that a new run supersedes.
-//! - `compaction` moves rows from the runs to `current`.
+//! - `compaction` copies rows from the runs to `current`, and `removal` schedules their removal from the runs.
 
 mod compaction;
 mod filter;
 mod iterator;
 mod policy;
 mod prefetch;
+mod removal;
 mod rows;
 mod runs;
 

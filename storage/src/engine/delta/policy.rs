@@ -46,6 +46,8 @@ pub struct DeltaOptions {
     pub runs_per_pass: usize,
     /// Compaction speeds up while the runs have more rows than this percentage of the compacted rows.
     pub rows_percent_max: u64,
+    /// A step of compaction removes copied rows from at most this many runs.
+    pub cleaned_runs_max: usize,
 }
 
 impl DeltaOptions {
@@ -55,6 +57,7 @@ impl DeltaOptions {
         amplification_min: 0,
         runs_per_pass: 8,
         rows_percent_max: 400,
+        cleaned_runs_max: 2,
     };
 
     /// The options for a file with these rows.
@@ -80,6 +83,7 @@ impl Default for DeltaOptions {
             amplification_min: 3,
             runs_per_pass: 64,
             rows_percent_max: 100,
+            cleaned_runs_max: 16,
         }
     }
 }

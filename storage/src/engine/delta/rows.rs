@@ -36,6 +36,16 @@ pub(in crate::engine) type RowSnapshot = LiveRows<ReadOnlyTable<&'static [u8], &
 /// The rows in a write transaction.
 pub(in crate::engine) type RowTables<'a> = LiveRows<BytesTable<'a>>;
 
+/// The progress of [`RowTables::copy_to_current`].
+#[derive(Debug, Default)]
+pub(super) struct Copied {
+    pub(super) keys: usize,
+    /// The rows that these keys have in all runs.
+    pub(super) rows: u64,
+    /// Once it has ended: the next key that is in a run, if there is one.
+    pub(super) next_key: Option<Vec<u8>>,
+}
+
 /// The encoded record that a write has replaced.
 pub(in crate::engine) enum ReplacedRecord<'a> {
     Borrowed(AccessGuard<'a, &'static [u8]>),
@@ -184,7 +194,8 @@ impl<'a> RowTables<'a> {
         end: Option<&[u8]>,
     ) -> Result<(), EngineError> {
         if let Some(deltas) = &mut self.deltas {
-            clear_runs(deltas, &self.runs, start, end)?;
+            let runs = self.runs.iter();
+            remove_intervals(deltas, runs.filter_map(|run| run.table_keys(start, end)))?;
         }
         let keys = bounds(start, end);
         Ok(self.current.retain_in::<&[u8], _>(keys, |_, _| false)?)
@@ -213,31 +224,41 @@ impl<'a> RowTables<'a> {
         Ok(())
     }
 
-    /// Moves rows, from `start` on, out of all runs and into `current`, until `is_done` accepts the
-    /// number of keys moved. Returns the next key that is in a run, if there is one.
-    pub(super) fn compact(
+    /// Copies the newest rows of the runs, from `start` on, into `current`, until `is_done` accepts the
+    /// progress.
+    pub(super) fn copy_to_current(
         &mut self,
-        meta: &mut BytesTable<'_>,
         start: &[u8],
-        is_done: impl Fn(usize) -> bool,
-    ) -> Result<Option<Vec<u8>>, EngineError> {
-        let Some(deltas) = &mut self.deltas else {
-            return Ok(None);
+        is_done: impl Fn(&Copied) -> bool,
+    ) -> Result<Copied, EngineError> {
+        let mut copied = Copied::default();
+        let Some(deltas) = &self.deltas else {
+            return Ok(copied);
         };
         let runs = open_runs(&self.runs, start, None, |keys| deltas.range(keys))?;
         let mut rows = Rows::new(runs, None, Direction::Ascending);
-        let mut keys = 0;
-        while !is_done(keys)
+        while !is_done(&copied)
             && let Some(row) = rows.next().transpose()?
         {
             self.current.insert(row.key(), row.record())?;
-            keys += 1;
+            copied.keys += 1;
+            copied.rows += rows.sources_of_last_key() as u64;
         }
-        let end = rows.next().transpose()?.map(|row| row.key().to_vec());
-        drop(rows);
-        clear_runs(deltas, &self.runs, start, end.as_deref())?;
-        self.runs.remove_empty(meta, deltas)?;
-        Ok(end)
+        copied.next_key = rows.next().transpose()?.map(|row| row.key().to_vec());
+        Ok(copied)
+    }
+
+    /// Removes intervals of the `deltas` table, and then the runs that are empty.
+    pub(super) fn remove_copied(
+        &mut self,
+        meta: &mut BytesTable<'_>,
+        intervals: impl Iterator<Item = std::ops::Range<Vec<u8>>>,
+    ) -> Result<(), EngineError> {
+        let Some(deltas) = &mut self.deltas else {
+            return Ok(());
+        };
+        remove_intervals(deltas, intervals)?;
+        self.runs.remove_empty(meta, deltas)
     }
 
     /// Removes `key` from all runs, and returns the newest record that they had.
@@ -275,13 +296,9 @@ fn open_runs<'a>(
         .collect()
 }
 
-/// Removes the rows in `[start, end)` from all runs.
-fn clear_runs(
+fn remove_intervals(
     deltas: &mut BytesTable<'_>,
-    runs: &RunList,
-    start: &[u8],
-    end: Option<&[u8]>,
+    mut intervals: impl Iterator<Item = std::ops::Range<Vec<u8>>>,
 ) -> Result<(), StorageError> {
-    let mut parts = runs.iter().filter_map(|run| run.table_keys(start, end));
-    parts.try_for_each(|keys| deltas.retain_in(&keys.start[..]..&keys.end[..], |_, _| false))
+    intervals.try_for_each(|keys| deltas.retain_in(&keys.start[..]..&keys.end[..], |_, _| false))
 }

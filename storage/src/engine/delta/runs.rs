@@ -26,6 +26,10 @@ pub(super) struct DeltaRun {
 }
 
 impl DeltaRun {
+    pub(super) fn number(&self) -> u64 {
+        self.number
+    }
+
     /// The key in the `deltas` table of this run's row for `key`.
     pub(super) fn table_key(&self, key: &[u8]) -> Vec<u8> {
         [&self.number.to_be_bytes(), key].concat()
@@ -134,7 +138,7 @@ impl RunList {
     }
 
     /// The runs, newest first.
-    pub(super) fn iter(&self) -> impl Iterator<Item = &DeltaRun> {
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &DeltaRun> {
         self.newest_first.iter().map(Arc::as_ref)
     }
 
