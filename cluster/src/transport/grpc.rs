@@ -376,28 +376,36 @@ fn status_message(status: &Status) -> String {
 
 /// Packs queued envelopes into frames. An envelope that does not fit starts the next frame, so only
 /// a frame with a single envelope can exceed the target size.
+///
+/// After a frame with several envelopes, the next one waits for the runnable tasks. One sync or received frame
+/// wakes many Raft groups, and their messages then share a packet and a sync at the peer.
 fn frames(receiver: mpsc::Receiver<Envelope>) -> impl Stream<Item = Frame> {
     let carried_over: Option<Envelope> = None;
     let sent = metrics::counter!("quorate_peer_sent_bytes_total");
     futures::stream::unfold(
-        (receiver, carried_over),
-        |(mut receiver, carried_over)| async move {
+        (receiver, carried_over, false),
+        |(mut receiver, carried_over, is_busy)| async move {
             let first = match carried_over.filter(fits_in_message) {
                 Some(carried_over) => carried_over,
                 None => next_envelope(&mut receiver).await?,
             };
+            if is_busy {
+                tokio::task::yield_now().await;
+            }
             let mut bytes = first.encoded_len();
             let mut envelopes = vec![first];
             while envelopes.len() < FRAME_ENVELOPES_MAX {
                 let Ok(next) = receiver.try_recv() else { break };
                 let with_next = bytes + next.encoded_len();
                 if with_next > FRAME_BYTES_TARGET {
-                    return Some(((envelopes, bytes), (receiver, Some(next))));
+                    return Some(((envelopes, bytes), (receiver, Some(next), false)));
                 }
                 envelopes.push(next);
                 bytes = with_next;
             }
-            Some(((envelopes, bytes), (receiver, None)))
+            // After a full frame, more envelopes are already waiting.
+            let is_busy = (2..FRAME_ENVELOPES_MAX).contains(&envelopes.len());
+            Some(((envelopes, bytes), (receiver, None, is_busy)))
         },
     )
     .map(move |(envelopes, bytes)| {
@@ -548,6 +556,22 @@ mod tests {
                 answer_bytes: 0,
             })),
             ..Envelope::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_busy_connection_waits_for_runnable_senders() {
+        let (sender, receiver) = mpsc::channel(9);
+        let mut frames = std::pin::pin!(frames(receiver));
+        for (previous, expected) in [(2, 2), (1, 1)] {
+            for id in 0..previous {
+                sender.try_send(envelope(id, 1)).unwrap();
+            }
+            frames.next().await.unwrap();
+            sender.try_send(envelope(3, 1)).unwrap();
+            let runnable = async { sender.try_send(envelope(4, 1)).unwrap() };
+            let (frame, ()) = futures::join!(frames.next(), runnable);
+            assert_eq!(frame.unwrap().envelopes.len(), expected);
         }
     }
 

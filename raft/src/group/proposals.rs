@@ -30,7 +30,8 @@ pub(crate) enum Batching {
     Never,
     /// If many are in flight.
     UnderLoad,
-    /// If any is in flight: the node's load is spread over many groups (see `congestion`).
+    /// Always: the node's load is spread over many groups (see `congestion`), and the first proposal of a
+    /// burst must not take a round of its own.
     Congested,
 }
 
@@ -110,7 +111,7 @@ impl Proposals {
         let (threshold, delay_max) = match batching {
             Batching::Never => (usize::MAX, BATCH_DELAY_MAX),
             Batching::UnderLoad => (BATCHING_THRESHOLD, BATCH_DELAY_MAX),
-            Batching::Congested => (1, CONGESTED_BATCH_DELAY_MAX),
+            Batching::Congested => (0, CONGESTED_BATCH_DELAY_MAX),
         };
         let should_batch = state.is_batching || state.in_flight >= threshold;
         state.in_flight += 1;
@@ -142,6 +143,10 @@ impl Inner {
             };
             // Earlier proposals may never complete.
             let _ = tokio::time::timeout(delay_max, due).await;
+            // Requests that have already been received join this batch.
+            if self.state.lock().batch.len() < BATCHING_THRESHOLD {
+                tokio::task::yield_now().await;
+            }
             let batch = std::mem::take(&mut self.state.lock().batch);
             for (command, responder) in batch {
                 // See `send`.
