@@ -576,10 +576,7 @@ impl Group {
     /// Waits until this replica has applied every entry committed before the call.
     async fn confirm_read(&self, deadline: Instant) -> Result<AppliedState, ReadError> {
         self.wake();
-        let barrier = match tokio::time::timeout_at(deadline, self.read_rounds.join()).await {
-            Ok(result) => result?,
-            Err(_) => return Err(ReadError::TimedOut),
-        };
+        let barrier = self.read_rounds.join_until(deadline).await?;
         if is_planted(Bug::ReadBeforeApplied) {
             return Ok(self.applied());
         }

@@ -19,7 +19,7 @@ use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_cluster::node_clock::NodeClock;
 use quorate_cluster::replica_ids::{generation_of, node_of};
 use quorate_cluster::transport::{Calls, Class};
@@ -164,6 +164,33 @@ struct Inner {
 struct State {
     waiting: Vec<Waiter>,
     running: bool,
+    /// When the latest round times out.
+    round_deadline: Option<Instant>,
+    /// The earliest deadline among the waiting reads that have no timer. Their round must end by then.
+    waiting_deadline: Option<Instant>,
+}
+
+impl State {
+    /// Makes the next round end by `deadline`, unless that could leave it less than `timeout`. Returns whether
+    /// it did.
+    fn try_cover(&mut self, deadline: Instant, now: Instant, timeout: Duration) -> bool {
+        let latest_start = self.round_deadline.map_or(now, |end| end.max(now));
+        let has_time = latest_start + timeout < deadline;
+        if has_time && self.waiting_deadline.is_none_or(|it| deadline < it) {
+            self.waiting_deadline = Some(deadline);
+        }
+        has_time
+    }
+
+    /// Takes the reads of a round that starts `now`, and returns its timeout, which is at most `timeout`.
+    fn start_round(&mut self, now: Instant, mut timeout: Duration) -> (Vec<Waiter>, Duration) {
+        if let Some(deadline) = self.waiting_deadline.take() {
+            timeout = timeout.min(deadline.saturating_duration_since(now));
+        }
+        self.running = !self.waiting.is_empty();
+        self.round_deadline = Some(now + timeout);
+        (std::mem::take(&mut self.waiting), timeout)
+    }
 }
 
 impl ReadRounds {
@@ -204,16 +231,41 @@ impl ReadRounds {
 
     /// Waits for the next round, and returns the position that the read must see applied.
     pub(crate) async fn join(&self) -> Result<Barrier, ReadError> {
-        let (sender, receiver) = oneshot::channel();
-        let start = {
+        let result = self.enqueue(self.inner.state.lock());
+        result.await.unwrap_or(Err(ReadError::Stopped))
+    }
+
+    /// Like `join`, but fails by `deadline`. Rounds time out themselves, so only a read with a close deadline
+    /// needs a timer.
+    pub(crate) async fn join_until(&self, deadline: Instant) -> Result<Barrier, ReadError> {
+        let (now, timeout) = (Instant::now(), self.inner.timeout());
+        let (result, needs_timer) = {
             let mut state = self.inner.state.lock();
-            state.waiting.push(sender);
-            !std::mem::replace(&mut state.running, true)
+            let needs_timer = !state.try_cover(deadline, now, timeout);
+            (self.enqueue(state), needs_timer)
         };
-        if start {
+        let result = if needs_timer {
+            let timed = Box::pin(tokio::time::timeout_at(deadline, result));
+            timed.await.map_err(|_| ReadError::TimedOut)?
+        } else {
+            result.await
+        };
+        result.unwrap_or(Err(ReadError::Stopped))
+    }
+
+    /// Adds a read to the next round.
+    fn enqueue(
+        &self,
+        mut state: MutexGuard<'_, State>,
+    ) -> oneshot::Receiver<Result<Barrier, ReadError>> {
+        let (sender, receiver) = oneshot::channel();
+        state.waiting.push(sender);
+        let is_running = std::mem::replace(&mut state.running, true);
+        drop(state);
+        if !is_running {
             tokio::spawn(self.inner.clone().run());
         }
-        receiver.await.unwrap_or(Err(ReadError::Stopped))
+        receiver
     }
 
     /// Like `join`, and also renews openraft's leader lease, without which it rejects writes.
@@ -250,27 +302,24 @@ impl Inner {
     /// Runs rounds, sequentially or overlapping, until no read is waiting.
     async fn run(self: Arc<Self>) {
         loop {
-            let waiting = {
-                let mut state = self.state.lock();
-                state.running = !state.waiting.is_empty();
-                std::mem::take(&mut state.waiting)
-            };
+            let now = Instant::now();
+            let (waiting, timeout) = self.state.lock().start_round(now, self.timeout());
             if waiting.is_empty() {
                 return;
             }
             if self.pace.is_far() {
                 let rounds = self.clone();
-                tokio::spawn(async move { rounds.serve(waiting).await });
+                tokio::spawn(async move { rounds.serve(waiting, timeout).await });
                 tokio::time::sleep(self.pace.majority_round_trip() / FAR_ROUNDS).await;
             } else {
-                self.serve(waiting).await;
+                self.serve(waiting, timeout).await;
             }
         }
     }
 
     /// Runs one round for reads that arrived before it.
-    async fn serve(&self, mut waiting: Vec<Waiter>) {
-        let result = self.confirm().await;
+    async fn serve(&self, mut waiting: Vec<Waiter>, timeout: Duration) {
+        let result = self.confirm(timeout).await;
         if is_planted(Bug::JoinRunningRound) {
             waiting.append(&mut self.state.lock().waiting);
         }
@@ -280,22 +329,22 @@ impl Inner {
         }
     }
 
-    async fn confirm(&self) -> Result<Barrier, ReadError> {
+    async fn confirm(&self, timeout: Duration) -> Result<Barrier, ReadError> {
         let leader = self.raft.server_metrics().borrow_watched().current_leader;
         match leader {
             Some(leader) if leader != self.member.id => {
-                self.confirm_via_leader(node_of(leader)).await
+                self.confirm_via_leader(node_of(leader), timeout).await
             }
-            Some(_) | None => self.confirm_as_leader().await,
+            Some(_) | None => self.confirm_as_leader(timeout).await,
         }
     }
 
     /// The leader's round: a majority confirms that no newer leader has been elected.
     ///
     /// Only responses to [`Inner::is_confirmed`] count. openraft's lease and heartbeats may predate the read.
-    async fn confirm_as_leader(&self) -> Result<Barrier, ReadError> {
+    async fn confirm_as_leader(&self, timeout: Duration) -> Result<Barrier, ReadError> {
         let round = async {
-            let round = tokio::time::timeout(self.timeout(), self.round());
+            let round = tokio::time::timeout(timeout, self.round());
             // Later reads wait for this round, so it must end when another node can serve them.
             tokio::select! {
                 biased;
@@ -458,7 +507,11 @@ impl Inner {
     }
 
     /// A follower's round: asks the leader for the read index.
-    async fn confirm_via_leader(&self, leader: NodeId) -> Result<Barrier, ReadError> {
+    async fn confirm_via_leader(
+        &self,
+        leader: NodeId,
+        timeout: Duration,
+    ) -> Result<Barrier, ReadError> {
         if self.replication.unreachable_leader.load(Ordering::Relaxed) == leader.0 {
             return Err(ReadError::NotLeader { hint: None });
         }
@@ -467,7 +520,7 @@ impl Inner {
             member: self.member.id,
             voted_term: self.member.voted_term.load(Ordering::Acquire),
         });
-        let response = leader_calls::call_leader(group, leader, request, self.timeout()).await?;
+        let response = leader_calls::call_leader(group, leader, request, timeout).await?;
         let wire::LogId {
             term,
             index: read_index,
@@ -520,6 +573,20 @@ mod tests {
         assert_eq!(read_index(7, 7, (7, 4)), None, "an entry is not applied");
         assert_eq!(read_index(7, 8, (7, 5)), None, "it has voted since");
         assert_eq!(read_index(8, 8, (7, 5)), None, "its term has no entry");
+    }
+
+    #[test]
+    fn a_round_ends_by_the_deadlines_that_it_covers() {
+        let (mut state, start) = (State::default(), Instant::now());
+        let seconds = Duration::from_secs;
+        state.start_round(start, seconds(2));
+        let covered =
+            [3, 7, 5, 6].map(|it| state.try_cover(start + seconds(it), start, seconds(1)));
+        assert_eq!(covered, [false, true, true, true]);
+        // The network has become much slower.
+        let mut timeout_at = |it| state.start_round(start + seconds(it), seconds(9)).1;
+        assert_eq!(timeout_at(2), seconds(3));
+        assert_eq!(timeout_at(5), seconds(9));
     }
 
     #[test]

@@ -73,6 +73,29 @@ fn a_read_asks_the_other_follower_if_the_fastest_is_silent() {
     });
 }
 
+#[test]
+fn reads_on_an_isolated_replica_fail_by_their_deadlines() {
+    for offset in [0, 1] {
+        run(0, Settings::default(), async |world| {
+            let (leader, _) = put_on_leader(&world, "key").await;
+            let isolated = (leader + offset) % 3;
+            for peer in [isolated + 1, isolated + 2] {
+                world.network.block(node_id(peer % 3), node_id(isolated));
+            }
+            let group = &world.group(isolated).unwrap();
+            let reads = [5000, 50, 1500, 2100].map(|millis| async move {
+                let deadline = deadline_in(Duration::from_millis(millis));
+                assert!(group.read_barrier(deadline).await.is_err());
+                assert!(
+                    deadline.elapsed() <= Duration::from_millis(1),
+                    "{millis} ms"
+                );
+            });
+            futures::future::join_all(reads).await;
+        });
+    }
+}
+
 /// While the vote is being synced, openraft's metrics still show the old leader.
 #[test]
 fn a_follower_that_is_storing_a_later_vote_does_not_confirm_its_leader() {
