@@ -28,4 +28,4 @@ pub use error::{CertsError, Problem};
 pub use replay::Replay;
 pub use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 pub use unsupported::{PemFile, check_key_pair};
-pub use write_coalescing::{CoalescingConnector, CoalescingStream};
+pub use write_coalescing::{CoalescingConnector, CoalescingStream, FlushDriver};

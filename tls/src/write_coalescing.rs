@@ -10,6 +10,8 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -43,12 +45,38 @@ pub struct CoalescingStream<T> {
     slices_min: usize,
     /// Set while the buffer holds only a PING acknowledgement. Flushes do not send it until this timer fires.
     ping_ack_timer: Option<Pin<Box<Sleep>>>,
+    /// Without a driver, every skipped flush wakes the task.
+    driver: Option<FlushDriver>,
+}
+
+/// Polls a connection again if its last flush was skipped. Most skipped flushes are followed by another in the
+/// same poll, so waking the task for each would poll it twice for every response.
+#[derive(Clone, Debug, Default)]
+pub struct FlushDriver {
+    has_skipped_flush: Arc<AtomicBool>,
+}
+
+impl FlushDriver {
+    /// Polls the future that writes to the stream.
+    pub fn poll<F: Future>(&self, writer: Pin<&mut F>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        let polled = writer.poll(cx);
+        if self.has_skipped_flush.swap(false, Ordering::Relaxed) {
+            cx.waker().wake_by_ref();
+        }
+        polled
+    }
 }
 
 impl<T> CoalescingStream<T> {
     /// Wraps the server side of a connection.
     pub fn for_server(connection: T) -> CoalescingStream<T> {
         CoalescingStream::new(connection, 2)
+    }
+
+    /// Takes over waking the task. From now on, the stream must be used only within [`FlushDriver::poll`].
+    #[must_use]
+    pub fn driver(&mut self) -> FlushDriver {
+        self.driver.get_or_insert_default().clone()
     }
 
     /// Wraps the client side of a connection.
@@ -63,6 +91,7 @@ impl<T> CoalescingStream<T> {
             expects_more: false,
             slices_min,
             ping_ack_timer: None,
+            driver: None,
         }
     }
 }
@@ -130,9 +159,14 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<T> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if std::mem::take(&mut self.expects_more) {
-            // Wake the task, so that the next flush sends the data even if no write follows.
-            cx.waker().wake_by_ref();
+        let skips = std::mem::take(&mut self.expects_more);
+        // Wake the task, so that the next flush sends the data even if no write follows.
+        match &self.driver {
+            Some(driver) => driver.has_skipped_flush.store(skips, Ordering::Relaxed),
+            None if skips => cx.waker().wake_by_ref(),
+            None => {}
+        }
+        if skips {
             return Poll::Ready(Ok(()));
         }
         let timer = self.ping_ack_timer.as_mut();
@@ -239,6 +273,33 @@ mod tests {
         let read = tokio::time::timeout(Duration::from_secs(1), far.read_exact(&mut got));
         read.await.unwrap().unwrap();
         assert_eq!(&got, b"head event");
+    }
+
+    #[test]
+    fn driver_wakes_the_task_only_if_data_is_left() {
+        struct Woken(AtomicBool);
+        impl std::task::Wake for Woken {
+            fn wake(self: Arc<Self>) {
+                self.0.store(true, Ordering::Relaxed);
+            }
+        }
+        for has_status in [false, true] {
+            let mut sending = CoalescingStream::for_server(Vec::new());
+            let driver = sending.driver();
+            let writer = std::pin::pin!(async {
+                write_frame(&mut sending, b"response").await;
+                if has_status {
+                    sending.write_all(b" status").await.unwrap();
+                    sending.flush().await.unwrap();
+                }
+                std::future::pending::<()>().await;
+            });
+            let woken = Arc::new(Woken(AtomicBool::new(false)));
+            let waker = woken.clone().into();
+            let polled = driver.poll(writer, &mut Context::from_waker(&waker));
+            assert!(polled.is_pending());
+            assert_eq!(woken.0.load(Ordering::Relaxed), !has_status);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -4,6 +4,7 @@
 //! bodies several times for each call, which is a measurable part of a small call's CPU time.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -12,8 +13,9 @@ use axum::http::Request;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use hyper::body::Incoming;
+use hyper::rt::Executor;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use quorate_tls::CoalescingStream;
 use tokio::sync::watch;
@@ -89,8 +91,18 @@ async fn accept_connections(
     stopping.closed().await;
 }
 
-fn connection_builder(versions: HttpVersions) -> Builder<TokioExecutor> {
-    let mut builder = Builder::new(TokioExecutor::new());
+/// Spawns the task of each call. Tokio copies a future several times, so a box is cheaper.
+#[derive(Clone, Copy, Debug)]
+struct BoxingExecutor;
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for BoxingExecutor {
+    fn execute(&self, call: F) {
+        tokio::spawn(Box::pin(call));
+    }
+}
+
+fn connection_builder(versions: HttpVersions) -> Builder<BoxingExecutor> {
+    let mut builder = Builder::new(BoxingExecutor);
     // The timer enables hyper's timeout for reading a request's headers.
     builder.http1().timer(TokioTimer::new());
     builder
@@ -113,7 +125,7 @@ fn connection_builder(versions: HttpVersions) -> Builder<TokioExecutor> {
 
 /// Serves one connection. Once `stopping` changes, it accepts no further calls.
 async fn serve_connection(
-    builder: Builder<TokioExecutor>,
+    builder: Builder<BoxingExecutor>,
     connection: Connection,
     handler: Handler,
     mut stopping: watch::Receiver<()>,
@@ -123,14 +135,15 @@ async fn serve_connection(
         request.extensions_mut().insert(caller.clone());
         run_with_timeout(&handler, request.map(Body::new)).map(Ok::<_, Infallible>)
     });
-    let stream = TokioIo::new(CoalescingStream::for_server(connection));
-    let mut served = pin!(builder.serve_connection(stream, service));
+    let mut stream = CoalescingStream::for_server(connection);
+    let driver = stream.driver();
+    let mut served = pin!(builder.serve_connection(TokioIo::new(stream), service));
     let result = tokio::select! {
         biased;
-        result = &mut served => result,
+        result = poll_fn(|cx| driver.poll(served.as_mut(), cx)) => result,
         _ = stopping.changed() => {
             served.as_mut().graceful_shutdown();
-            served.await
+            poll_fn(|cx| driver.poll(served.as_mut(), cx)).await
         }
     };
     if let Err(error) = result {
