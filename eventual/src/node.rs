@@ -539,7 +539,7 @@ impl Inner {
             Request::ClockMerge(merge) => {
                 let clock = Clock::decode(&merge.clock)?;
                 self.check_clock(&replica, &clock)?;
-                tracing::trace!(%from, %range, "repair finished");
+                tracing::debug!(%from, %range, "repair finished");
                 let peer = PeerClock {
                     clock: Some(merge.clock),
                     committed: merge.committed,
