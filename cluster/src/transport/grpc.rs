@@ -26,6 +26,9 @@ use super::{Class, PEER_MESSAGE_MAX_BYTES, PeerHandler, PeerTransport, SendError
 const QUEUE_MESSAGES_MAX: usize = 16_384;
 /// Maximum number of envelopes per frame.
 const FRAME_ENVELOPES_MAX: usize = 256;
+/// A frame with this many envelopes marks its connection as busy. The reads of one range send at most two at a
+/// time, and waiting would only delay them.
+const BUSY_ENVELOPES_MIN: usize = 3;
 /// No envelope is added to a frame if it would exceed this size.
 const FRAME_BYTES_TARGET: usize = 1 << 20;
 /// Maximum framing overhead for a single envelope.
@@ -377,7 +380,7 @@ fn status_message(status: &Status) -> String {
 /// Packs queued envelopes into frames. An envelope that does not fit starts the next frame, so only
 /// a frame with a single envelope can exceed the target size.
 ///
-/// After a frame with several envelopes, the next one waits for the runnable tasks. One sync or received frame
+/// On a busy connection, a frame waits for the runnable tasks. One sync or received frame
 /// wakes many Raft groups, and their messages then share a packet and a sync at the peer.
 fn frames(receiver: mpsc::Receiver<Envelope>) -> impl Stream<Item = Frame> {
     let carried_over: Option<Envelope> = None;
@@ -404,7 +407,7 @@ fn frames(receiver: mpsc::Receiver<Envelope>) -> impl Stream<Item = Frame> {
                 bytes = with_next;
             }
             // After a full frame, more envelopes are already waiting.
-            let is_busy = (2..FRAME_ENVELOPES_MAX).contains(&envelopes.len());
+            let is_busy = (BUSY_ENVELOPES_MIN..FRAME_ENVELOPES_MAX).contains(&envelopes.len());
             Some(((envelopes, bytes), (receiver, None, is_busy)))
         },
     )
@@ -563,7 +566,7 @@ mod tests {
     async fn only_a_busy_connection_waits_for_runnable_senders() {
         let (sender, receiver) = mpsc::channel(9);
         let mut frames = std::pin::pin!(frames(receiver));
-        for (previous, expected) in [(2, 2), (1, 1)] {
+        for (previous, expected) in [(3, 2), (2, 1)] {
             for id in 0..previous {
                 sender.try_send(envelope(id, 1)).unwrap();
             }
