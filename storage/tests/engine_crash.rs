@@ -385,7 +385,10 @@ async fn stale_block_does_not_panic_on_open() {
                 for (path, data) in names.iter().zip([&stale, second]) {
                     disk.write_atomically(path, data).unwrap();
                 }
-                rejected += u64::from(TestEngine::try_new(&disk, options()).is_err());
+                let reopened = TestEngine::try_new(&disk, options());
+                rejected += u64::from(reopened.is_err());
+                // Closing commits, which can abort on a stale block that opening did not notice.
+                drop(disk.power_cut(0));
             }
         }
     }
