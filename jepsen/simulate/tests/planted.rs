@@ -86,7 +86,7 @@ fn inconsistent_indexes_are_detected() {
 #[test]
 #[ignore = "slow: searches many seeds"]
 fn token_applied_to_another_range_is_detected() {
-    assert_detected(178, Family::All, Workload::Tokens, Bug::TokenInAnyRange);
+    assert_detected(181, Family::All, Workload::Tokens, Bug::TokenInAnyRange);
 }
 
 /// The simulator passed while release 2 had these bugs. Each seed is from the default sweep.
