@@ -12,15 +12,19 @@ const KEYS_PER_BLOCK: usize = 16;
 pub(super) struct KeyHash {
     /// Selects the block.
     block: u32,
-    /// The numbers of the key's bits in that block.
-    bits: [u8; 8],
+    /// A block with only the key's bits set.
+    mask: [u8; BLOCK_BYTES],
 }
 
 impl KeyHash {
     pub(super) fn new(key: &[u8]) -> Self {
         let bits = stable_hash(key).to_le_bytes();
         let block = stable_hash(&bits) as u32;
-        Self { block, bits }
+        let mut mask = [0; BLOCK_BYTES];
+        for bit in bits {
+            mask[usize::from(bit / 8)] |= 1 << (bit % 8);
+        }
+        Self { block, mask }
     }
 }
 
@@ -52,19 +56,18 @@ impl BloomFilter {
 
     pub(super) fn insert(&mut self, hash: KeyHash) {
         let index = self.block_index(hash);
-        for bit in hash.bits {
-            self.blocks[index][usize::from(bit / 8)] |= 1 << (bit % 8);
+        for (byte, bits) in self.blocks[index].iter_mut().zip(hash.mask) {
+            *byte |= bits;
         }
     }
 
     pub(super) fn may_contain(&self, hash: KeyHash) -> bool {
         let block = &self.blocks[self.block_index(hash)];
         // No early exit: without branches, the cache misses of successive filters overlap.
-        let mut all_set = 1;
-        for bit in hash.bits {
-            all_set &= block[usize::from(bit / 8)] >> (bit % 8);
-        }
-        all_set == 1
+        let words = block.as_chunks().0.iter().zip(hash.mask.as_chunks().0);
+        let missing =
+            words.map(|(set, bits)| u128::from_ne_bytes(*bits) & !u128::from_ne_bytes(*set));
+        missing.fold(0, |all, bits| all | bits) == 0
     }
 
     fn block_index(&self, hash: KeyHash) -> usize {

@@ -64,23 +64,7 @@ pub(in crate::engine) fn prefetch(
     let mut older_keys: HashSet<&[u8]> = HashSet::new();
     for (at, table) in tables.iter().enumerate() {
         if table.stored_records.get().is_none() {
-            let mut bytes_left = table.bytes() / MEMORY_DIVISOR;
-            let mut records = Vec::with_capacity(table.len());
-            for (key, _) in table.iter() {
-                if older_keys.contains(&key[..]) {
-                    records.push(StoredRecord::Unknown);
-                    continue;
-                }
-                records.push(match view.rows.get(key)? {
-                    None => StoredRecord::Absent,
-                    Some(record) if record.value().len() <= bytes_left => {
-                        bytes_left -= record.value().len();
-                        StoredRecord::Present(record.value().into())
-                    }
-                    // The read has at least brought it into the page cache.
-                    Some(_) => StoredRecord::Unknown,
-                });
-            }
+            let records = read_records(table, &older_keys, view)?;
             table.stored_records.get_or_init(|| records);
         }
         if at + 1 < tables.len() {
@@ -88,4 +72,34 @@ pub(in crate::engine) fn prefetch(
         }
     }
     Ok(())
+}
+
+/// The stored record of each of the memtable's keys, in order. Those of `skipped` keys are unknown.
+fn read_records(
+    table: &MemTable,
+    skipped: &HashSet<&[u8]>,
+    view: &FileView,
+) -> Result<Vec<StoredRecord>, EngineError> {
+    let mut records = Vec::with_capacity(table.len());
+    let (mut keys, mut positions) = (Vec::new(), Vec::new());
+    for (key, _) in table.iter() {
+        if skipped.contains(&key[..]) {
+            records.push(StoredRecord::Unknown);
+        } else {
+            keys.push(&key[..]);
+            positions.push(records.len());
+            records.push(StoredRecord::Absent);
+        }
+    }
+    let mut bytes_left = table.bytes() / MEMORY_DIVISOR;
+    view.rows.get_many(&keys, |at, record| {
+        records[positions[at]] = if record.len() <= bytes_left {
+            bytes_left -= record.len();
+            StoredRecord::Present(record.into())
+        } else {
+            // The read has at least brought it into the page cache.
+            StoredRecord::Unknown
+        };
+    })?;
+    Ok(records)
 }

@@ -79,6 +79,37 @@ impl<T: ReadableTable<&'static [u8], &'static [u8]>> LiveRows<T> {
         Ok(self.current.get(key)?)
     }
 
+    /// Calls `found` with the index and the encoded record of each of `keys` that has a row, in any order.
+    ///
+    /// This searches one run at a time, so that its filter and its branch pages stay in the CPU's cache.
+    pub(super) fn get_many(
+        &self,
+        keys: &[&[u8]],
+        mut found: impl FnMut(usize, &[u8]),
+    ) -> Result<(), EngineError> {
+        let mut is_found = vec![false; keys.len()];
+        if let Some(deltas) = &self.deltas {
+            let hashes: Vec<_> = keys.iter().map(|key| KeyHash::new(key)).collect();
+            for run in self.runs.iter() {
+                for (at, hash) in hashes.iter().enumerate() {
+                    if run.may_contain(*hash)
+                        && !is_found[at]
+                        && let Some(record) = deltas.get(run.table_key(keys[at]).as_slice())?
+                    {
+                        is_found[at] = true;
+                        found(at, record.value());
+                    }
+                }
+            }
+        }
+        for at in (0..keys.len()).filter(|at| !is_found[*at]) {
+            if let Some(record) = self.current.get(keys[at])? {
+                found(at, record.value());
+            }
+        }
+        Ok(())
+    }
+
     pub(in crate::engine) fn runs(&self) -> &RunList {
         &self.runs
     }
