@@ -4,6 +4,7 @@
 //! is rewritten once per pass instead of once per flush. Each step is one transaction that does not
 //! change the result of any read. The cursor therefore need not survive a restart.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redb::ReadableTableMetadata;
@@ -19,9 +20,10 @@ use crate::engine::file::EngineFile;
 /// A step moves this many times the rows of a garbage collection step. Steps are large because
 /// each one rewrites a few pages of many runs.
 const STEP_ROWS_FACTOR: usize = 8;
-/// A step that has moved this many keys ends early if more urgent work waits for the file.
+/// A step that has moved this many keys ends early if more urgent work waits for the file, or if
+/// redb's write buffer is full.
 const INTERRUPTED_STEP_KEYS_MIN: usize = 1024;
-/// The number of keys between two checks for such work.
+/// The number of keys between two such checks.
 const INTERRUPTION_CHECK_KEYS: usize = 128;
 /// After this many flush intervals without a new run, all runs are compacted to speed up reads.
 const IDLE_FLUSH_INTERVALS: u32 = 2;
@@ -54,8 +56,20 @@ impl Compactor {
     /// Performs one step if one is due. Returns whether it did.
     ///
     /// # Errors
-    /// The transaction failed. No further step may follow, because it would remove rows that were not copied.
+    /// The transaction failed. The next step then starts a new pass.
     pub(in crate::engine) fn step(
+        &mut self,
+        file: &EngineFile,
+        options: &EngineOptions,
+    ) -> Result<bool, EngineError> {
+        // A failed step must not leave removals of rows that it did not copy.
+        let mut state = std::mem::take(self);
+        let has_stepped = state.try_step(file, options)?;
+        *self = state;
+        Ok(has_stepped)
+    }
+
+    fn try_step(
         &mut self,
         file: &EngineFile,
         options: &EngineOptions,
@@ -73,12 +87,18 @@ impl Compactor {
         let writer = file.writer()?;
         let transaction = writer.begin()?;
         let mut tables = writer.tables(&transaction)?;
+        // Once redb's write buffer is full, it evicts pages that are still being changed, and writes them repeatedly.
+        let written_bytes = || file.pages.counts.bytes_written.load(Ordering::Relaxed);
+        let written_before = written_bytes();
+        let is_buffer_full = || written_bytes() > written_before;
         // On a cold page cache, a whole step takes seconds.
         let is_done = |copied: &Copied| {
             copied.rows >= rows_max
                 || copied.keys >= INTERRUPTED_STEP_KEYS_MIN
                     && copied.keys.is_multiple_of(INTERRUPTION_CHECK_KEYS)
-                    && (file.has_urgent_work() || !is_behind && file.has_frozen())
+                    && (file.has_urgent_work()
+                        || is_buffer_full()
+                        || !is_behind && file.has_frozen())
         };
         // A new pass would copy the rows that the last one has not removed yet.
         let is_ending_pass = self.cursor.is_empty() && self.removals.has_queued();
