@@ -47,7 +47,7 @@ impl Load {
         };
         let engine = Engine::open(disk, dir, options).unwrap();
         if use_runs {
-            engine.enable_delta_runs();
+            engine.upgrade_format();
         }
         let table = engine.open_range(2, Default::default()).unwrap();
         Self {

@@ -14,6 +14,8 @@ use quorate_storage::disk::{Disk, SimDisk};
 use quorate_storage::engine::{EngineError, EngineOptions, RangeTable, ScanRequest};
 
 const KEYS: u64 = 16;
+/// The size of the header, a checksum table and a block; see docs/internals/format-engine.md.
+const BLOCK_BYTES: usize = 4096;
 
 /// The frozen states by log index, which are the only valid states after a crash.
 #[derive(Default)]
@@ -313,14 +315,11 @@ async fn flipped_bit_never_returns_wrong_data() {
 /// Zeros simulate a block that the disk lost, or that a copy of the file omitted.
 #[tokio::test]
 async fn zeroed_block_is_corruption() {
-    // See docs/internals/format-engine.md: every block after the first is followed by its checksum.
-    const FIRST_BYTES: usize = 4096;
-    const BLOCK_BYTES: usize = 4100;
     let (disk, model) = filled().await;
     let names = ["engine-0.redb", "engine-1.redb"].map(|name| Path::new(DIR).join(name));
     let [first, second] = names.clone().map(|path| disk.read_whole(&path).unwrap());
     let mut corrupt = 0;
-    for at in (FIRST_BYTES..first.len()).step_by(BLOCK_BYTES) {
+    for at in (BLOCK_BYTES..first.len()).step_by(BLOCK_BYTES) {
         let block = at..(at + BLOCK_BYTES).min(first.len());
         if first[block.clone()].iter().all(|byte| *byte == 0) {
             continue;
@@ -349,31 +348,27 @@ async fn zeroed_block_is_corruption() {
     assert!(corrupt > 10, "only {corrupt} blocks were read");
 }
 
-/// A block whose last write was lost still has a valid checksum. Only redb can notice that it is
-/// stale.
+/// A stale block is one whose last write the disk lost, despite a sync.
 #[tokio::test]
-async fn stale_block_does_not_panic_on_open() {
-    // See docs/internals/format-engine.md: every block after the first is followed by its checksum.
-    const FIRST_BYTES: usize = 4096;
-    const BLOCK_BYTES: usize = 4100;
+async fn stale_block_never_returns_wrong_data() {
     let (disk, mut model) = filled().await;
     let names = ["engine-0.redb", "engine-1.redb"].map(|name| Path::new(DIR).join(name));
     let images = || names.clone().map(|path| disk.read_whole(&path).unwrap());
     let opened = TestEngine::new(&disk, options());
-    let mut states = vec![images()];
+    let mut states = vec![(images(), model.clone())];
     for number in 0..80 {
         let change = model.write(number * 7 % KEYS, 1, Some(number * 13 % 2000));
         opened.table.apply(model.position, vec![change]);
         if number % 10 == 9 {
             opened.table.flush_all(vec![]).await.unwrap();
-            states.push(images());
+            states.push((images(), model.clone()));
         }
     }
     let mut rejected = 0;
-    for (number, [newer, second]) in states.iter().enumerate() {
-        for [older, _] in &states[..number] {
+    for (number, ([newer, second], model)) in states.iter().enumerate() {
+        for ([older, _], _) in &states[..number] {
             let len = older.len().min(newer.len());
-            for at in (FIRST_BYTES..len).step_by(BLOCK_BYTES) {
+            for at in (BLOCK_BYTES..len).step_by(BLOCK_BYTES) {
                 let block = at..(at + BLOCK_BYTES).min(len);
                 if older[block.clone()] == newer[block.clone()] {
                     continue;
@@ -385,10 +380,20 @@ async fn stale_block_does_not_panic_on_open() {
                 for (path, data) in names.iter().zip([&stale, second]) {
                     disk.write_atomically(path, data).unwrap();
                 }
-                let reopened = TestEngine::try_new(&disk, options());
-                rejected += u64::from(reopened.is_err());
-                // Closing commits, which can abort on a stale block that opening did not notice.
-                drop(disk.power_cut(0));
+                let result = match TestEngine::try_new(&disk, options()) {
+                    Ok(reopened) => {
+                        assert_eq!(compare(&reopened.table, model, true), Ok(()), "at {at}");
+                        reopened.engine.close().await
+                    }
+                    Err(error) => Err(error),
+                };
+                if let Err(error) = result {
+                    assert!(
+                        matches!(error, EngineError::CorruptBlock { .. }),
+                        "{error:?}"
+                    );
+                    rejected += 1;
+                }
             }
         }
     }
@@ -430,14 +435,14 @@ async fn locked_or_incomplete_directory_is_rejected() {
 async fn unknown_file_version_is_rejected() {
     let (disk, _) = filled().await;
     let path = Path::new(DIR).join("engine-0.redb");
-    disk.flip_bit(&path, 8, 1).unwrap();
+    disk.flip_bit(&path, 8, 0).unwrap();
     let error = TestEngine::try_new(&disk, options()).err().unwrap();
     assert!(
         matches!(
             error,
             EngineError::Version {
                 found: 3,
-                known: 1,
+                known: 2,
                 ..
             }
         ),

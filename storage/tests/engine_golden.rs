@@ -8,8 +8,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::engine_kit::{DIR, Model, RANGE, bytes, interval, options};
+use crate::engine_kit::{DIR, Model, RANGE, bytes, finish_background_work, interval, options};
 use bytes::Bytes;
+use quorate_storage::disk::sim::{Fault, FaultError, Operation};
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_storage::engine::{Engine, EngineOptions, RangeTable, ScanRequest};
 
@@ -76,17 +77,67 @@ fn disk_with(name: &str) -> SimDisk {
 
 #[tokio::test]
 async fn a_file_with_a_delta_run_opens() {
-    let (engine, table) = open(&disk_with("engine-v2.redb"));
-    assert_eq!(engine.stats().delta_runs, 1);
-    assert_is_filled(&table);
-    engine.close().await.unwrap();
+    for name in ["engine-v2.redb", "engine-v2-aligned.redb"] {
+        let (engine, table) = open(&disk_with(name));
+        assert_eq!(engine.stats().delta_runs, 1);
+        assert_is_filled(&table);
+        engine.close().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn layout_is_converted_only_when_allowed() {
+    for name in ["engine-v1.redb", "engine-v2.redb"] {
+        let disk = disk_with(name);
+        for (is_allowed, layout_version) in [(false, 1), (true, 2), (false, 2)] {
+            let (engine, table) = open(&disk);
+            if is_allowed {
+                engine.upgrade_format();
+            }
+            finish_background_work(&engine).await;
+            assert_is_filled(&table);
+            engine.close().await.unwrap();
+            let file = disk.read_whole(&Path::new(DIR).join("engine-0.redb"));
+            assert_eq!(file.unwrap()[8], layout_version);
+        }
+    }
+}
+
+/// Closing a file commits. Recovery would overwrite that commit's blocks from the journal.
+#[tokio::test]
+async fn failed_conversion_loses_nothing() {
+    for operation in [Operation::Write, Operation::Sync] {
+        for after in 0.. {
+            let disk = disk_with("engine-v1.redb");
+            let (engine, table) = open(&disk);
+            disk.inject(Fault {
+                operation,
+                path_contains: "engine-0".to_owned(),
+                after,
+                times: 1,
+                error: FaultError::Io,
+            });
+            engine.upgrade_format();
+            finish_background_work(&engine).await;
+            if engine.failed().is_none() {
+                assert!(after > 2);
+                break;
+            }
+            assert!(engine.close().await.unwrap_err().is_fatal());
+            drop((engine, table));
+            let disk = disk.process_kill();
+            let restarted = open(&disk);
+            assert_is_filled(&restarted.1);
+            assert_is_filled(&open(&disk.power_cut(after)).1);
+        }
+    }
 }
 
 #[tokio::test]
 async fn a_file_of_version_1_takes_delta_runs() {
     let disk = disk_with("engine-v1.redb");
     let (engine, table) = open(&disk);
-    engine.enable_delta_runs();
+    engine.upgrade_format();
     let mut model = fill(&open(&SimDisk::new()).1);
     for key in 4..12 {
         let change = model.write(key, 1, Some(key));
@@ -137,7 +188,7 @@ async fn an_export_of_version_1_imports() {
 async fn write_golden_files() {
     let disk = SimDisk::new();
     let (engine, table) = open(&disk);
-    engine.enable_delta_runs();
+    engine.upgrade_format();
     fill(&table);
     table
         .flush_all(vec![(bytes("name"), Some(bytes("golden")))])
@@ -147,5 +198,5 @@ async fn write_golden_files() {
     let file = disk
         .read_whole(&Path::new(DIR).join("engine-0.redb"))
         .unwrap();
-    std::fs::write(golden("engine-v2.redb"), file).unwrap();
+    std::fs::write(golden("engine-v2-aligned.redb"), file).unwrap();
 }

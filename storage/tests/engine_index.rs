@@ -40,7 +40,7 @@ fn open_engine(disk: &SimDisk) -> Engine {
         ..options()
     };
     let engine = Engine::open(Arc::new(disk.clone()), Path::new(DIR), options).unwrap();
-    engine.enable_delta_runs();
+    engine.upgrade_format();
     engine
 }
 

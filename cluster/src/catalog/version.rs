@@ -55,8 +55,8 @@ pub const EXTERNAL_NAMES_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes can resize the meta range, and know which nodes an upgrade has skipped.
 pub const SCALE_DOWN_VERSION: ClusterVersion = ClusterVersion(9);
 
-/// From this version on no node is rolled back to a binary whose engine lacks delta runs.
-pub const DELTA_RUNS_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on no node is rolled back to a binary whose engine lacks delta runs or aligned blocks.
+pub const ENGINE_FORMAT_2_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this cluster version on, a replica may skip a split that it cannot reach through the log.
 pub const SKIPPED_SPLITS_VERSION: ClusterVersion = ClusterVersion(9);
 

@@ -22,7 +22,7 @@ impl Store {
     /// Creates an empty store in `dir`.
     pub fn create(dir: &Path) -> Result<Store, EngineError> {
         let engine = Engine::open(RealDisk::shared(), dir, EngineOptions::default())?;
-        engine.enable_delta_runs();
+        engine.upgrade_format();
         let table = engine.open_range(1, Default::default())?;
         Ok(Store { table, revision: 0 })
     }

@@ -11,7 +11,7 @@ use quorate_cluster::catalog::{self, CATALOG_KEY, CatalogError, CatalogView, Key
 use quorate_cluster::moves::MOVES_VERSION;
 use quorate_cluster::transport::NODE;
 use quorate_cluster::version::{
-    CLUSTER_VERSION, ClusterVersion, DELTA_RUNS_VERSION, HISTORY_QUOTAS_VERSION,
+    CLUSTER_VERSION, ClusterVersion, ENGINE_FORMAT_2_VERSION, HISTORY_QUOTAS_VERSION,
     set_bootstrap_version, too_old_to_join, version_of,
 };
 use quorate_proto::internal as wire;
@@ -461,8 +461,8 @@ impl Inner {
     }
 
     async fn match_groups_to(self: &Arc<Self>, view: Arc<CatalogView>) -> Result<(), StartError> {
-        if view.cluster_version() >= DELTA_RUNS_VERSION {
-            self.engine.enable_delta_runs();
+        if view.cluster_version() >= ENGINE_FORMAT_2_VERSION {
+            self.engine.upgrade_format();
         }
         let assigned = self.assigned_ranges(&view);
         if view.epoch() > 0 {

@@ -134,9 +134,14 @@ pub trait DiskFile: Send + Sync + Debug {
     /// Writes all of `data` at `offset`, extending the file if necessary.
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()>;
 
+    /// As [`DiskFile::write_at`], for a large region that small writes will later overwrite.
+    fn write_pages(&self, data: &[u8], offset: u64) -> io::Result<()> {
+        self.write_at(data, offset)
+    }
+
     /// Preallocates space by writing zeros, for data that will arrive in small writes.
     fn fill(&self, zeros: &[u8], offset: u64) -> io::Result<()> {
-        self.write_at(zeros, offset)
+        self.write_pages(zeros, offset)
     }
 
     /// Advises the operating system that the synced contents will not be read again.

@@ -209,9 +209,9 @@ impl DiskFile for RealFile {
     /// Writes one page at a time. One large write creates a large folio in the page cache, and each
     /// later small write to it is then accounted at the folio's full size (measured: 1 MiB for 1
     /// KiB).
-    fn fill(&self, zeros: &[u8], offset: u64) -> io::Result<()> {
+    fn write_pages(&self, data: &[u8], offset: u64) -> io::Result<()> {
         let mut at = offset;
-        for page in zeros.chunks(PAGE_BYTES as usize) {
+        for page in data.chunks(PAGE_BYTES as usize) {
             self.write_at(page, at)?;
             at += page.len() as u64;
         }

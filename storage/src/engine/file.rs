@@ -16,11 +16,11 @@ use super::EngineOptions;
 use super::delta::RunList;
 use super::error::EngineError;
 use super::flush::Tables;
-use super::pages::{self, PageCounts, Pages};
+use super::pages::{Backend, Pages};
 use super::range::{FlushJob, Range};
 use super::record;
 use super::view::{FileView, MetaKind, meta_key};
-use crate::disk::{DirLock, Disk, DiskMutex, Notifier, OpenMode};
+use crate::disk::{DirLock, Disk, DiskMutex, Notifier};
 
 /// The reserved range ID under which a file's own records are stored.
 pub(super) const FILE_RECORD_RANGE: u64 = u64::MAX;
@@ -29,8 +29,7 @@ const DELTA_FILE_VERSION: u8 = 2;
 
 /// A file and the ranges in it.
 pub(super) struct EngineFile {
-    pub(super) name: Arc<str>,
-    pub(super) counts: Arc<PageCounts>,
+    pub(super) pages: Arc<Pages>,
     pub(super) notifier: Notifier,
     /// The writer lock, held from the start of a write transaction until its view is installed.
     /// `None` once the file is closed.
@@ -62,22 +61,22 @@ struct OpenRanges {
 
 impl fmt::Debug for EngineFile {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_tuple("EngineFile").field(&self.name).finish()
+        out.debug_tuple("EngineFile")
+            .field(&self.pages.name)
+            .finish()
     }
 }
 
 impl EngineFile {
     fn new(
-        name: Arc<str>,
-        counts: Arc<PageCounts>,
+        pages: Arc<Pages>,
         database: Database,
         dir: Arc<dyn DirLock>,
     ) -> Result<Self, EngineError> {
         let view = Arc::new(FileView::new(&database.begin_read()?, &RunList::default())?);
         let dropping = !view.ranges(MetaKind::Dropping)?.is_empty();
         Ok(Self {
-            name,
-            counts,
+            pages,
             notifier: Notifier::new(),
             open: DiskMutex::new(Some(OpenDatabase {
                 database,
@@ -214,7 +213,7 @@ pub(super) struct Writer<'a> {
     file: &'a EngineFile,
     open: MutexGuard<'a, Option<OpenDatabase>>,
     /// Set while non-durable steps are committed that must not become durable without the final
-    /// one.
+    /// one, and while blocks are converted.
     is_partial: Cell<bool>,
     /// The delta runs that were last seen, so that their filters are read only once.
     runs: RefCell<RunList>,
@@ -226,6 +225,7 @@ impl Drop for Writer<'_> {
     /// file is neither closed nor written again and keeps its last durable state.
     fn drop(&mut self) {
         self.file
+            .pages
             .counts
             .incremental_sync
             .store(false, Ordering::Relaxed);
@@ -271,9 +271,19 @@ impl Writer<'_> {
     /// scattered, and put throughput would drop by a sixth.
     pub(super) fn enable_incremental_sync(&self) {
         self.file
+            .pages
             .counts
             .incremental_sync
             .store(true, Ordering::Relaxed);
+    }
+
+    /// Converts the next group of blocks to the aligned layout. After an error, the file takes no more writes.
+    pub(super) fn convert_group(self) -> Result<(), EngineError> {
+        self.is_partial.set(true);
+        let converted = self.file.pages.convert_group();
+        converted.map_err(EngineError::io("convert a file to layout 2"))?;
+        self.is_partial.set(false);
+        Ok(())
     }
 
     /// Commits one step without durability and begins the next. The next durable commit persists
@@ -348,7 +358,7 @@ fn file_name(number: u32) -> String {
 /// Opens all files in a directory, creating them if it is new. The number of files comes from
 /// `options` for a new directory, and from the first file otherwise.
 pub(super) fn open_all(
-    disk: &dyn Disk,
+    disk: &Arc<dyn Disk>,
     dir: &Path,
     options: &EngineOptions,
     folder: &Arc<dyn DirLock>,
@@ -379,7 +389,7 @@ pub(super) fn open_all(
 }
 
 struct Opener<'a> {
-    disk: &'a dyn Disk,
+    disk: &'a Arc<dyn Disk>,
     dir: &'a Path,
     folder: &'a Arc<dyn DirLock>,
     files: u32,
@@ -422,14 +432,10 @@ impl Opener<'_> {
     fn create(&self, number: u32, path: &Path) -> Result<(), EngineError> {
         let unfinished = PathBuf::from(format!("{}.new", path.display()));
         let disk = self.disk;
-        let file = disk
-            .open(&unfinished, OpenMode::OpenOrCreate)
-            .and_then(|file| file.set_len(0).map(|()| file))
-            .map_err(EngineError::io("create a file"))?;
-        let pages = Pages::new(file, file_name(number).into(), Arc::default());
+        let pages = Pages::create(disk, &unfinished).map_err(EngineError::io("create a file"))?;
         let database = redb::Builder::new()
             .set_cache_size(self.cache_bytes)
-            .create_with_backend(pages)?;
+            .create_with_backend(Backend(Arc::new(pages)))?;
         let transaction = begin_durable(&database)?;
         let record = FileRecord {
             files: self.files,
@@ -452,13 +458,13 @@ impl Opener<'_> {
         match file.close() {
             Ok(()) => Ok(record.files.max(1)),
             // Nothing has been written yet, so the file was already corrupt.
-            Err(EngineError::Panicked) => Err(corrupt_file_error(&file.name)),
+            Err(EngineError::Panicked) => Err(corrupt_file_error(&file.pages.name)),
             Err(error) => Err(error),
         }
     }
 
-    /// Checksums keep flipped bits from reaching redb, but a truncated file, or one with stale
-    /// blocks, can still make it panic. Such a panic is reported as corruption.
+    /// Checksums keep flipped bits from reaching redb, but a truncated file, or a stale block in
+    /// layout version 1, can still make it panic. Such a panic is reported as corruption.
     fn open_file(&self, path: &Path) -> Result<(EngineFile, FileRecord), EngineError> {
         let name: Arc<str> = path
             .file_name()
@@ -474,30 +480,11 @@ impl Opener<'_> {
         path: &Path,
         name: &Arc<str>,
     ) -> Result<(EngineFile, FileRecord), EngineError> {
-        let file = self
-            .disk
-            .open(path, OpenMode::Existing)
-            .map_err(EngineError::io("open a file"))?;
-        let version =
-            pages::layout_version(file.as_ref()).map_err(EngineError::io("open a file"))?;
-        match version {
-            Some(pages::LAYOUT_VERSION) => {}
-            Some(found) => {
-                let known = pages::LAYOUT_VERSION;
-                return Err(EngineError::Version {
-                    what: "an engine file",
-                    found,
-                    known,
-                });
-            }
-            None => return Err(corrupt_file_error(name)),
-        }
-        let counts = Arc::new(PageCounts::default());
-        let pages = Pages::new(file, name.clone(), counts.clone());
+        let pages = Arc::new(Pages::open(self.disk, path)?);
         let database = redb::Builder::new()
             .set_cache_size(self.cache_bytes)
-            .create_with_backend(pages)?;
-        let file = EngineFile::new(name.clone(), counts, database, self.folder.clone())?;
+            .create_with_backend(Backend(pages.clone()))?;
+        let file = EngineFile::new(pages, database, self.folder.clone())?;
         let stored = file.view().meta.get(file_record_key().as_slice())?;
         let record = stored
             .as_ref()
@@ -593,7 +580,7 @@ mod tests {
             record::decode_checksummed(&name, stored.value()).map(drop)
         };
         flush_and_read_as_version_1(1).await.unwrap();
-        engine.enable_delta_runs();
+        engine.upgrade_format();
         let error = flush_and_read_as_version_1(2).await.unwrap_err();
         assert!(matches!(error, EngineError::Version { found: 2, .. }));
         engine.close().await.unwrap();
@@ -604,7 +591,8 @@ mod tests {
     #[test]
     fn partial_flush_never_becomes_durable() {
         let name = meta_key(7, MetaKind::Caller, b"step");
-        let (disk, dir) = (SimDisk::new(), Path::new("/engine"));
+        let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
+        let dir = Path::new("/engine");
         disk.create_dir_all(dir).unwrap();
         let lock: Arc<dyn DirLock> = Arc::from(disk.lock_dir(dir).unwrap());
         let options = EngineOptions {

@@ -7,6 +7,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use quorate_types::Author;
 use redb::{Table, WriteTransaction};
@@ -87,6 +88,11 @@ impl Flusher {
             index::step(file, common)?;
             return Ok(true);
         }
+        let is_converting =
+            common.format_upgrade_allowed.load(Ordering::Relaxed) && !file.pages.is_aligned();
+        if is_converting {
+            file.writer()?.convert_group()?;
+        }
         let has_compacted = self.compactor.step(file, &common.options)?;
         if self.compactor.is_behind() {
             return Ok(true);
@@ -94,7 +100,7 @@ impl Flusher {
         if flush(file, Urgency::Normal, common)? | index::step(file, common)? {
             return Ok(true);
         }
-        Ok(gc::step(file, common)? || has_compacted)
+        Ok(gc::step(file, common)? || has_compacted || is_converting)
     }
 }
 

@@ -142,7 +142,7 @@ pub struct EngineOptions {
     /// Maximum records that garbage collection removes in one write transaction. History is removed
     /// in blocks of many records, so its limit is a sixteenth as many blocks.
     pub collect_records_max: usize,
-    /// Settings of delta runs; see [`Engine::enable_delta_runs`].
+    /// Settings of delta runs; see [`Engine::upgrade_format`].
     pub deltas: DeltaOptions,
 }
 

@@ -45,8 +45,8 @@ pub(super) struct SharedState {
     pub(super) pressure_signalled: AtomicBool,
     /// The desired indexes; `None` until the caller has set them.
     pub(super) indexes: Mutex<Option<Vec<Index>>>,
-    /// See [`Engine::enable_delta_runs`].
-    pub(super) delta_runs_enabled: AtomicBool,
+    /// See [`Engine::upgrade_format`].
+    pub(super) format_upgrade_allowed: AtomicBool,
     /// Notified whenever memory is freed.
     pub(super) memory_freed: Notify,
     memory_bytes: AtomicUsize,
@@ -66,7 +66,7 @@ impl SharedState {
             ticking: AtomicBool::new(false),
             pressure_signalled: AtomicBool::new(false),
             indexes: Mutex::default(),
-            delta_runs_enabled: AtomicBool::new(false),
+            format_upgrade_allowed: AtomicBool::new(false),
             memory_freed: Notify::new(),
             memory_bytes: AtomicUsize::new(0),
             flushes: AtomicU64::new(0),
@@ -327,7 +327,7 @@ impl Engine {
             std::io::ErrorKind::WouldBlock => EngineError::InUse,
             _ => EngineError::io("lock its directory")(error),
         })?;
-        let files = file::open_all(disk.as_ref(), dir, &options, &Arc::from(lock))?;
+        let files = file::open_all(&disk, dir, &options, &Arc::from(lock))?;
         let inner = Inner {
             common: Arc::new(SharedState::new(options)),
             files,
@@ -374,6 +374,16 @@ impl Engine {
         };
         handles.push(disk.spawn("engine-tick", ticker.clone(), Box::new(worker))?);
         Ok(())
+    }
+
+    /// Allows flushes to write delta runs until the engine is closed, and converts the files to aligned
+    /// blocks in the background. Earlier releases reject such files, so call this only once a rollback is
+    /// ruled out. Files of both formats can be used without this call.
+    pub fn upgrade_format(&self) {
+        let Inner { common, files, .. } = self.inner.as_ref();
+        if !common.format_upgrade_allowed.swap(true, Ordering::Relaxed) {
+            files.iter().for_each(|file| file.notifier.notify());
+        }
     }
 
     /// The ranges on disk with their durable metadata, sorted by ID.
@@ -513,7 +523,7 @@ impl Engine {
     /// Returns the engine's statistics.
     pub fn stats(&self) -> EngineStats {
         let Inner { common, files, .. } = self.inner.as_ref();
-        let counts = || files.iter().map(|file| &file.counts);
+        let counts = || files.iter().map(|file| &file.pages.counts);
         EngineStats {
             memory_bytes: common.memory_bytes(),
             flushes: common.flushes.load(Ordering::Relaxed),

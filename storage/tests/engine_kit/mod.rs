@@ -70,7 +70,7 @@ impl TestEngine {
 
     pub fn try_new(disk: &SimDisk, options: EngineOptions) -> Result<Self, EngineError> {
         let engine = Engine::open(Arc::new(disk.clone()), Path::new(DIR), options)?;
-        engine.enable_delta_runs();
+        engine.upgrade_format();
         let table = engine.open_range(RANGE, interval())?;
         let below = engine.open_range(BELOW, (bytes("a"), bytes("k")))?;
         let above = engine.open_range(ABOVE, (bytes("l"), Bytes::new()))?;

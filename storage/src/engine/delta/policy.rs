@@ -14,7 +14,7 @@ use crate::engine::flush::Urgency;
 use crate::engine::memtable::MemTable;
 use crate::engine::pages::BLOCK_BYTES;
 use crate::engine::range::{FlushJob, FrozenData};
-use crate::engine::store::{Engine, SharedState};
+use crate::engine::store::SharedState;
 
 /// Pairs of adjacent keys that are sampled per memtable.
 const SAMPLES: usize = 32;
@@ -88,16 +88,6 @@ impl Default for DeltaOptions {
     }
 }
 
-impl Engine {
-    /// Allows flushes to write delta runs until the engine is closed. Earlier releases reject a file
-    /// that has ever had one, so call this only once a rollback is ruled out. Existing runs are
-    /// always read and compacted.
-    pub fn enable_delta_runs(&self) {
-        let common = &self.shared().common;
-        common.delta_runs_enabled.store(true, Ordering::Relaxed);
-    }
-}
-
 /// The jobs of a flush whose rows go to a new run, in key order.
 pub(in crate::engine) fn select_jobs<'a>(
     rows: &RowSnapshot,
@@ -124,7 +114,7 @@ pub(in crate::engine) fn select_jobs<'a>(
     };
     let fills_run =
         |jobs: &[&FlushJob]| jobs.iter().map(|job| job.rows() as u64).sum::<u64>() >= rows_min;
-    let is_enabled = common.delta_runs_enabled.load(Ordering::Relaxed);
+    let is_enabled = common.format_upgrade_allowed.load(Ordering::Relaxed);
     if !is_enabled || rows.runs().len() >= options.runs_max() || !fills_run(&candidates) {
         return Ok(Vec::new());
     }
@@ -148,7 +138,7 @@ pub(in crate::engine) fn should_prefetch(
 ) -> Result<bool, EngineError> {
     let options = &common.options.deltas;
     let rows: usize = frozen.tables.iter().map(|table| table.len()).sum();
-    Ok(common.delta_runs_enabled.load(Ordering::Relaxed)
+    Ok(common.format_upgrade_allowed.load(Ordering::Relaxed)
         && rows > options.run_rows_min / PREFETCH_ROWS_DIVISOR
         && estimate_amplification(&frozen.view.rows, &frozen.tables)? >= options.amplification_min)
 }
