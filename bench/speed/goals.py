@@ -33,6 +33,7 @@ SIZES = [
     ("rounds", count, 3, 1, "repetitions of each measurement"),
     ("seconds", duration, 4, 2, "duration of each load"),
     ("write-seconds", duration, 100, 10, "duration of the random puts"),
+    ("write-growth", count, 1, 1, "repeat the random puts until there are this many times as many"),
     ("import-rows", count, 500_000, 100_000, "rows to import and export"),
     ("idle-ranges", count, 1000, 200, "idle ranges to create"),
     ("join-megabytes", count, 1000, 20, "size of the data before a node joins"),

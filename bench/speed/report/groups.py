@@ -67,9 +67,12 @@ GROUPS = {
         _both(measurements.write_amplification),
         [
             Row("puts/s, 10 million random keys", "rate"),
-            Row("… bytes written per put and replica", "bytes", at_most=2000),
-            Row("… in the first tenth of the run", "first"),
-            Row("… in the last tenth", "last"),
+            Row("… bytes written per put and replica", "first", at_most=2000),
+            Row("puts/s in the last interval of `--write-growth`", "last rate"),
+            Row("… bytes written per put and replica", "last", at_most=2000),
+            Row("… relative to the first interval", "last", per="first"),
+            Row("… in the whole run", "mean"),
+            Row("… in the highest interval", "highest"),
         ],
     ),
     "transfer": Group(

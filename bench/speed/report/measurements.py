@@ -24,7 +24,6 @@ from report.settings import Settings
 from report.table import Figures
 
 RANDOM_KEYS = 10_000_000
-WRITE_INTERVALS = 10
 READ_REPETITIONS = 3
 JOIN_RANGES = 16
 # A join counts as complete when the node holds this much of an equal share.
@@ -103,24 +102,27 @@ def _replication_counts(cluster: Cluster) -> Counter[str]:
 
 
 def write_amplification(server: str, settings: Settings) -> Figures:
-    """Measures the bytes written per put and replica, in the whole run and in its first and last tenth."""
-    load = Load(settings.write_seconds / WRITE_INTERVALS, keys=RANDOM_KEYS, warmup=False)
-    results, totals = [], []
+    """Measures the bytes written per put and replica, in intervals, until the data has grown enough."""
+    load = Load(settings.write_seconds, keys=RANDOM_KEYS, warmup=False)
+    puts: list[int] = []
+    costs, errors = [], 0
     with settings.cluster(server) as cluster:
-        totals.append(statistics.mean(written_bytes(node.pid) for node in cluster.nodes))
-        for interval in range(WRITE_INTERVALS):
+        after = statistics.mean(written_bytes(node.pid) for node in cluster.nodes)
+        while not puts or sum(puts) < settings.write_growth * puts[0]:
             # The generator's slots use consecutive seeds, so close seeds would repeat keys.
-            results.append(replace(load, options=("--seed", str(interval << 32))).run(cluster))
-            totals.append(statistics.mean(written_bytes(node.pid) for node in cluster.nodes))
-    if totals[-1] == totals[0]:
-        raise BenchmarkError("no writes were counted: set TMPDIR to a directory on a disk")
-    return {
-        "rate": statistics.mean(result.per_second for result in results),
-        "bytes": (totals[-1] - totals[0]) / sum(result.requests for result in results),
-        "first": (totals[1] - totals[0]) / results[0].requests,
-        "last": (totals[-1] - totals[-2]) / results[-1].requests,
-        "errors": sum(result.errors for result in results),
-    }
+            result = replace(load, options=("--seed", str(len(puts) << 32))).run(cluster)
+            before, after = after, statistics.mean(written_bytes(node.pid) for node in cluster.nodes)
+            if after == before:
+                raise BenchmarkError("no writes were counted: set TMPDIR to a directory on a disk")
+            puts.append(result.requests)
+            costs.append((after - before) / result.requests)
+            errors += result.errors
+            print(f"    {sum(puts):,} puts, {errors} failed: {costs[-1]:,.0f} bytes each", file=sys.stderr)
+    figures = {"rate": puts[0] / load.seconds, "first": costs[0], "errors": errors}
+    if len(puts) > 1:
+        figures["mean"] = sum(cost * count for cost, count in zip(costs, puts, strict=True)) / sum(puts)
+        figures |= {"last": costs[-1], "highest": max(costs), "last rate": puts[-1] / load.seconds}
+    return figures
 
 
 def transfer(server: str, settings: Settings) -> Figures:

@@ -15,6 +15,7 @@ class Settings:
     put_floor: str
     seconds: float
     write_seconds: float
+    write_growth: int
     import_rows: int
     idle_ranges: int
     join_megabytes: int
