@@ -23,8 +23,6 @@ use tower_service::Service;
 
 /// Maximum bytes to buffer. Larger writes are not worth copying.
 const BUFFER_MAX_BYTES: usize = 8 << 10;
-/// Initial capacity of the buffer, so that a typical message is buffered without reallocating.
-const BUFFER_INITIAL_BYTES: usize = 1 << 10;
 /// Maximum time that a PING acknowledgement waits for another write.
 const PING_ACK_DELAY: Duration = Duration::from_millis(5);
 /// The frame header of a PING acknowledgement, and the size of the whole frame (RFC 9113, section 6.7).
@@ -98,9 +96,6 @@ impl<T> CoalescingStream<T> {
 
 impl<T: AsyncWrite + Unpin> CoalescingStream<T> {
     fn buffer(&mut self, slices: &[IoSlice<'_>]) {
-        if self.buffered.is_empty() {
-            self.buffered.reserve(BUFFER_INITIAL_BYTES);
-        }
         for slice in slices {
             self.buffered.extend_from_slice(slice);
         }
@@ -110,8 +105,7 @@ impl<T: AsyncWrite + Unpin> CoalescingStream<T> {
         while !self.buffered.is_empty() {
             match ready!(Pin::new(&mut self.connection).poll_write(cx, &self.buffered))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                // Reallocate, so that an idle connection holds no buffer.
-                sent => self.buffered = self.buffered[sent..].to_vec(),
+                sent => drop(self.buffered.drain(..sent)),
             }
         }
         Poll::Ready(Ok(()))

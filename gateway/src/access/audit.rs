@@ -54,6 +54,11 @@ struct AuditedCall {
 }
 
 impl PendingAudit {
+    /// Whether the node has an audit log.
+    pub(super) fn is_enabled(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Logs the call with its result.
     pub fn finish(mut self, code: Code) {
         if let Some(call) = &mut self.0 {

@@ -9,7 +9,7 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::response::Response;
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, lazy, ready};
 use http_body::Frame;
 use quorate_cluster::access::keys::Keys;
 use quorate_cluster::access::view::Requirement;
@@ -25,7 +25,7 @@ use super::stream_permissions::StreamPermissions;
 use super::{Principal, origin};
 use crate::gateway::{Gateway, WeakGateway};
 use crate::request::errors::GatewayError;
-use crate::request::handler::Handler;
+use crate::request::handler::{Handler, ResponseFuture};
 use crate::request::list_limit;
 
 /// How often a stream's token is checked for expiry while the catalog does not change.
@@ -50,7 +50,8 @@ impl AuthMiddleware {
         let shared = Arc::new((self, services));
         Handler::new(move |call| {
             let shared = shared.clone();
-            Box::pin(async move { handle_call(&shared.0, call, &shared.1).await })
+            // Verifying a token can be slow, so it runs in the call's task, not in the connection's.
+            Box::pin(lazy(move |_| start_call(&shared.0, call, &shared.1)).flatten())
         })
     }
 
@@ -65,50 +66,47 @@ impl AuthMiddleware {
                 Requirement::Keys((&*self.etcd_keyspace).into(), Keys::ALL, permission)
             }
         };
-        principal
-            .register_permissions(vec![need.clone().into_owned()])
-            .keep_until_stream_ends();
+        if principal.stream_permissions.is_some() {
+            principal
+                .register_permissions(vec![need.clone().into_owned()])
+                .keep_until_stream_ends();
+        }
         principal.record_permission(need.clone().into_owned());
         self.gateway.authorize_one(principal, &need)
     }
 
     /// Passes an authorized call to its service, enforcing the caller's limits.
-    async fn forward(
+    fn forward(
         &self,
         principal: &Principal,
         (rpc, rule): (Option<Rpc>, Rule),
         mut call: Request,
         next: &Handler,
-    ) -> Response {
+    ) -> Result<ResponseFuture, GatewayError> {
         call.extensions_mut().insert(principal.clone());
         let accounts = self.gateway.accounts();
-        let result = async {
-            if rule == Rule::Open {
-                let in_flight = principal
-                    .address
-                    .map(|from| accounts.admit_unauthenticated(from.ip()));
-                return Box::pin(serve_unauthenticated(in_flight.transpose()?, call, next)).await;
-            }
-            let admitted = rpc.filter(|rpc| is_metered(*rpc)).and_then(|_| {
-                self.gateway
-                    .with_user(principal, |user| accounts.admit(user, 1))
-            });
-            Ok(match admitted.transpose()?.flatten() {
-                Some(in_flight) => {
-                    Box::pin(serve_user(
-                        in_flight,
-                        rpc.is_some_and(is_long_running),
-                        call,
-                        next,
-                    ))
-                    .await
-                }
-                None => next.run(call).await,
-            })
+        if rule == Rule::Open {
+            let admitted = principal
+                .address
+                .map(|from| accounts.admit_unauthenticated(from.ip()));
+            let in_flight = admitted.transpose()?;
+            let (auth, principal, next) = (self.clone(), principal.clone(), next.clone());
+            return Ok(Box::pin(async move {
+                let result = serve_unauthenticated(in_flight, call, &next).await;
+                result.unwrap_or_else(|error| auth.refuse(&principal, error))
+            }));
+        }
+        let admitted = rpc.filter(|rpc| is_metered(*rpc)).and_then(|_| {
+            self.gateway
+                .with_user(principal, |user| accounts.admit(user, 1))
+        });
+        let Some(in_flight) = admitted.transpose()?.flatten() else {
+            return Ok(next.run(call));
         };
-        result
-            .await
-            .unwrap_or_else(|error| self.refuse(principal, error))
+        let next = next.clone();
+        Ok(Box::pin(async move {
+            serve_user(in_flight, rpc.is_some_and(is_long_running), call, &next).await
+        }))
     }
 
     /// Guards the body of a call that is read before the middleware runs, such as a JSON call, with the
@@ -147,12 +145,14 @@ impl AuthMiddleware {
 }
 
 /// Admits or refuses a call. A long-running call ends when the caller loses a permission that it needs.
-async fn handle_call(auth: &AuthMiddleware, call: Request, next: &Handler) -> Response {
+///
+/// This is not `async`, because its future would hold several copies of the request during every call.
+fn start_call(auth: &AuthMiddleware, call: Request, next: &Handler) -> ResponseFuture {
     let path = call.uri().path();
     let rpc = Rpc::of_path(path);
     let Some(rule) = rpc.map(rule).or_else(|| standard_service_rule(path)) else {
         // Unknown service: the router returns the error.
-        return next.run(call).await;
+        return next.run(call);
     };
     let mut principal =
         Principal::from_connection(call.extensions().get::<Caller>(), call.headers());
@@ -160,23 +160,25 @@ async fn handle_call(auth: &AuthMiddleware, call: Request, next: &Handler) -> Re
         .gateway
         .audit_call(&mut principal, path.trim_start_matches('/'));
     let response = match origin::api_rejection_reason(&auth.gateway, &call) {
-        Some(reason) => Status::permission_denied(reason).into_http::<Body>(),
+        Some(reason) => ready(Status::permission_denied(reason).into_http()).boxed(),
         None => {
             let call = match rpc {
                 Some(rpc) => call.map(|body| list_limit::limit_body(body, rpc, auth.to_status)),
                 None => call,
             };
             if rpc.is_some_and(is_long_running) {
-                Box::pin(run_long_running(auth, principal, (rpc, rule), call, next)).await
-            } else if let Err(error) = auth.admit(&principal, rule) {
-                auth.refuse(&principal, error)
+                run_long_running(auth.clone(), principal, (rpc, rule), call, next.clone()).boxed()
             } else {
-                auth.forward(&principal, (rpc, rule), call, next).await
+                auth.admit(&principal, rule)
+                    .and_then(|()| auth.forward(&principal, (rpc, rule), call, next))
+                    .unwrap_or_else(|error| ready(auth.refuse(&principal, error)).boxed())
             }
         }
     };
-    audit.finish(code_in_headers(&response));
-    response
+    if !audit.is_enabled() {
+        return response;
+    }
+    Box::pin(response.inspect(|response| audit.finish(code_in_headers(response))))
 }
 
 /// Returns the code of a call. For a stream, it only shows whether the stream started.
@@ -211,23 +213,26 @@ async fn audit_peer_call(gateway: Gateway, call: Request, next: Handler) -> Resp
 
 /// Authorizes and runs a call that ends early if the caller loses a permission.
 async fn run_long_running(
-    auth: &AuthMiddleware,
+    auth: AuthMiddleware,
     mut principal: Principal,
     (rpc, rule): (Option<Rpc>, Rule),
     call: Request,
-    next: &Handler,
+    next: Handler,
 ) -> Response {
     principal.stream_permissions = Some(StreamPermissions::default());
     // Subscribe before the first check, so that no catalog change is missed.
     let catalogs = auth.gateway.node().watch_catalog();
-    if let Err(error) = auth.admit(&principal, rule) {
-        return auth.refuse(&principal, error);
-    }
+    let admitted = auth.admit(&principal, rule);
+    let response = match admitted.and_then(|()| auth.forward(&principal, (rpc, rule), call, &next))
+    {
+        Ok(response) => response,
+        Err(error) => return auth.refuse(&principal, error),
+    };
     let mut permission_lost =
         permission_lost(auth.gateway.downgrade(), principal.clone(), catalogs).boxed();
     tokio::select! {
         biased;
-        response = auth.forward(&principal, (rpc, rule), call, next) => {
+        response = response => {
             let to_status = auth.to_status;
             response.map(|body| Body::new(RevocableBody { body, permission_lost, to_status, is_finished: false }))
         }
