@@ -73,11 +73,11 @@ impl EtcdStore {
     #[boxed_future]
     pub(crate) async fn call(&self, call: Call, deadline: Instant) -> Result<ReplicaReply, Status> {
         let Some((operation, level)) = labels(&call) else {
-            return self.route_call(call, deadline).await;
+            return self.route_call(&call, deadline).await;
         };
         let arrived = Instant::now();
         let result = match admit_etcd_call(&self.gateway, &call, true) {
-            Ok(_admitted) => self.route_call(call, deadline).await,
+            Ok(_admitted) => self.route_call(&call, deadline).await,
             Err(status) => Err(status),
         };
         let meters = self.gateway.meters();

@@ -148,8 +148,8 @@ impl EtcdStore {
     /// # Errors
     ///
     /// See [`EtcdStore::call`], the entry point for callers.
-    async fn route_call(&self, call: Call, deadline: Instant) -> Result<ReplicaReply, Status> {
-        let prefer = if needs_leader(&call) {
+    async fn route_call(&self, call: &Call, deadline: Instant) -> Result<ReplicaReply, Status> {
+        let prefer = if needs_leader(call) {
             Prefer::Leader
         } else {
             Prefer::Local
@@ -163,9 +163,9 @@ impl EtcdStore {
                 return Err(errors::stopped());
             }
             let result = if node == self.gateway.node_id() {
-                self.call_local(&call, deadline).await
+                self.call_local(call, deadline).await
             } else {
-                self.call_remote(node, range.id, &call, deadline).await
+                self.call_remote(node, range.id, call, deadline).await
             };
             match result {
                 Ok(reply) => return Ok(reply),
@@ -189,14 +189,7 @@ impl EtcdStore {
             return Err(Unserved::Elsewhere { hint });
         }
         let prefix = prefix(keyspace);
-        replica::serve(
-            self.gateway.admission(),
-            &group,
-            &prefix,
-            call.clone(),
-            deadline,
-        )
-        .await
+        replica::serve(self.gateway.admission(), &group, &prefix, call, deadline).await
     }
 
     #[boxed_future]

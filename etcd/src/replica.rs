@@ -64,7 +64,7 @@ async fn serve_forwarded(gateway: &Gateway, range: RangeId, call: EtcdCall) -> E
         Err(status) => return reply_to_wire(Err(status.into())),
     };
     let (prefix, call) = (prefix(keyspace), limit_for_peer(call));
-    reply_to_wire(serve(gateway.admission(), &group, &prefix, call, deadline).await)
+    reply_to_wire(serve(gateway.admission(), &group, &prefix, &call, deadline).await)
 }
 
 /// Lowers the limit of a change to what a response between nodes can carry, so that a change whose
@@ -84,45 +84,40 @@ pub(super) async fn serve(
     admission: &Admission,
     group: &Arc<Group>,
     prefix: &Bytes,
-    call: Call,
+    call: &Call,
     deadline: Instant,
 ) -> Result<ReplicaReply, Unserved> {
     let (revision, answer) = match call {
-        Call::Command(command) => propose(group, command, deadline).await?,
-        Call::Range(request) => {
-            let answer = RangeResponseBuilder::new(&request);
-            range_reply(
-                range(
-                    admission,
-                    group,
-                    prefix,
-                    &request,
-                    answer,
-                    usize::MAX,
-                    deadline,
-                )
-                .await?,
-            )
+        Call::Command(command) => propose(group, command.clone(), deadline).await?,
+        Call::Range(request) | Call::Page(request) => {
+            if !request.serializable {
+                group.read_barrier(deadline).await?;
+            }
+            let (answer, bytes_max) = match call {
+                Call::Page(_) => (RangeResponseBuilder::page(request), PAGE_BYTES),
+                _ => (RangeResponseBuilder::new(request), usize::MAX),
+            };
+            let latest = read_latest_key(group, prefix, request, &answer)?;
+            range_reply(match latest {
+                Some(response) => response,
+                None => {
+                    let scan = range(
+                        admission, group, prefix, request, answer, bytes_max, deadline,
+                    );
+                    Box::pin(scan).await?
+                }
+            })
         }
-        Call::Page(request) => {
-            let answer = RangeResponseBuilder::page(&request);
-            range_reply(
-                range(
-                    admission, group, prefix, &request, answer, PAGE_BYTES, deadline,
-                )
-                .await?,
-            )
-        }
-        Call::Look(query) => read_state(group, query, deadline).await?,
+        Call::Look(query) => read_state(group, *query, deadline).await?,
         Call::Keep(keep) => {
-            let ids = keep.ids.into_iter().map(LeaseId).collect();
+            let ids = keep.ids.iter().copied().map(LeaseId).collect();
             // Read the revision first, so that a lease that ends right after the renewal is not reported as
             // alive at a later revision.
             let revision = group.etcd(Revisions::current);
             let ttls = Box::pin(group.keep_alive(ids, deadline)).await?;
             (revision, Answer::Kept(EtcdKept { ttls }))
         }
-        Call::Lease(query) => leases(group, prefix, query, deadline).await?,
+        Call::Lease(query) => leases(group, prefix, *query, deadline).await?,
     };
     Ok(ReplicaReply {
         revision,
@@ -286,7 +281,7 @@ async fn leases(
     Ok((group.etcd(Revisions::current), Answer::Leases(leases)))
 }
 
-/// Reads a range. Unless the request is serializable, the result includes all previously acknowledged writes.
+/// Reads a range from the applied state.
 /// The response ends, with `more` set, once its rows reach `bytes_max`.
 async fn range(
     admission: &Admission,
@@ -297,19 +292,9 @@ async fn range(
     bytes_max: usize,
     deadline: Instant,
 ) -> Result<RangeResponse, Unserved> {
-    if !request.serializable {
-        group.read_barrier(deadline).await?;
-    }
     loop {
         let (current, timestamp) =
             group.etcd(|revisions| (revisions.current(), revisions.log_revision()));
-        if request.revision <= 0
-            && request.range_end.is_empty()
-            && let Some(response) =
-                read_single_key(group, prefix, &request.key, answer.clone(), current)?
-        {
-            return Ok(response);
-        }
         let at = match request.revision {
             ..=0 => timestamp,
             requested => group
@@ -343,15 +328,18 @@ async fn range(
     }
 }
 
-/// Reads the latest version of one key. Returns `None` if the store's revision changed during the read, in
-/// which case the caller reads at a fixed timestamp instead.
-fn read_single_key(
+/// Serves a request for the latest version of one key. Returns `None` for other requests, and if the store's
+/// revision changed during the read. The caller then reads at a fixed timestamp.
+fn read_latest_key(
     group: &Group,
     prefix: &Bytes,
-    key: &Bytes,
-    mut answer: RangeResponseBuilder<'_>,
-    before: i64,
+    request: &RangeRequest,
+    answer: &RangeResponseBuilder<'_>,
 ) -> Result<Option<RangeResponse>, EngineError> {
+    if request.revision > 0 || !request.range_end.is_empty() {
+        return Ok(None);
+    }
+    let (key, before) = (&request.key, group.etcd(Revisions::current));
     let stored = [&prefix[..], &key[..]].concat();
     group.count_request(Some(&stored));
     let version = group.table().get(&stored)?;
@@ -359,6 +347,7 @@ fn read_single_key(
     if group.etcd(Revisions::current) != before {
         return Ok(None);
     }
+    let mut answer = answer.clone();
     if let Some(version) = version {
         answer.push(key_value(key.clone(), version)?);
     }

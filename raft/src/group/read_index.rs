@@ -274,6 +274,13 @@ impl ReadRounds {
         self.join().await
     }
 
+    /// Answers a follower's ReadIndex request without waiting, if the request confirms this leader and the
+    /// leader has applied its whole log.
+    pub(crate) fn try_read_index(&self, request: &wire::ReadIndexRequest) -> Option<Barrier> {
+        let leader_state = self.inner.state_confirmed_by(request)?;
+        self.inner.member.idle_read_index(leader_state.term())
+    }
+
     /// Like `join`, for a follower's ReadIndex request. Fails instead of forwarding if this node is not the
     /// leader.
     pub(crate) async fn join_as_leader(
@@ -355,26 +362,28 @@ impl Inner {
             }
         };
         if FaultyLeases::are_planted() {
-            self.faulty_leases
-                .wrap_round(&self.raft, self.member.id, round)
-                .await
+            Box::pin(
+                self.faulty_leases
+                    .wrap_round(&self.raft, self.member.id, round),
+            )
+            .await
         } else {
             round.await
         }
     }
 
-    /// Returns the read index without a round, if a follower's request confirms this leader.
-    async fn confirm_by_request(&self, request: &wire::ReadIndexRequest) -> Option<Barrier> {
+    /// This leader's state, if a follower's request confirms it.
+    fn state_confirmed_by(&self, request: &wire::ReadIndexRequest) -> Option<LeaderState> {
         if self.replication.is_muted.load(Ordering::Relaxed) || FaultyLeases::are_planted() {
             return None;
         }
-        let leader_state = self.leader_state()?;
-        if !leader_state.is_confirmed_by(self.member.id, request) {
-            return None;
-        }
-        if let Some(barrier) = self.member.idle_read_index(leader_state.term()) {
-            return Some(barrier);
-        }
+        self.leader_state()
+            .filter(|state| state.is_confirmed_by(self.member.id, request))
+    }
+
+    /// Returns the read index without a round, if a follower's request confirms this leader.
+    async fn confirm_by_request(&self, request: &wire::ReadIndexRequest) -> Option<Barrier> {
+        let leader_state = self.state_confirmed_by(request)?;
         // This policy sends no message. Safety does not depend on its lease.
         let read = self.raft.get_read_log_id(ReadPolicy::LeaseRead).await;
         let (read, _applied) = read.ok()?;
@@ -398,6 +407,11 @@ impl Inner {
         {
             return Ok(barrier);
         }
+        // Boxed, to keep the task of the other rounds small.
+        Box::pin(self.round_with_openraft()).await
+    }
+
+    async fn round_with_openraft(&self) -> Result<Barrier, ReadError> {
         loop {
             let leader_state = self.leader_state();
             let (barrier, is_confirmed) = futures::join!(self.read_index(), async {

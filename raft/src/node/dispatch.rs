@@ -28,7 +28,7 @@ use crate::consensus::types::vote_from_wire;
 use crate::node::Inner;
 use crate::node::connectivity::PeerReports;
 use crate::node::disks::DiskFault;
-use crate::node::group_requests::{QueuedAppend, failure, serve, serve_append};
+use crate::node::group_requests::{QueuedAppend, failure, serve, serve_append, try_serve};
 use crate::node::routes::Routes;
 use crate::node::snapshot_receiver::IncomingTransfer;
 
@@ -435,6 +435,11 @@ impl Inner {
             let heartbeat = Body::Beat(self.heartbeat_for(from));
             let _ = self.calls.notify(from, Class::Consensus, 0, heartbeat);
             self.wake_for_candidate(&group, from);
+        }
+        if let Some(response) = try_serve(&group, &body) {
+            return self
+                .calls
+                .respond(from, Class::Consensus, range.0, id, response);
         }
         let calls = self.calls.clone();
         tokio::spawn(async move {

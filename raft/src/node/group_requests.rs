@@ -74,14 +74,23 @@ pub(super) async fn serve_append(append: QueuedAppend) -> (u64, u64, Body) {
     (range, append.id, body)
 }
 
-/// Serves any request other than AppendEntries.
+/// Starts serving a request, and returns the response if it needs no waiting. Otherwise call [`serve`].
+pub(super) fn try_serve(group: &Arc<Group>, body: &Body) -> Option<Body> {
+    let Body::ReadIndex(request) = body else {
+        return None;
+    };
+    group.wake();
+    group.replication.commit_demand.raise();
+    let barrier = group.read_rounds.try_read_index(request)?;
+    Some(read_index_response(group, Ok(barrier)))
+}
+
+/// Serves any request other than AppendEntries, after [`try_serve`].
 pub(super) async fn serve(group: &Arc<Group>, body: Body) -> Body {
     match body {
         Body::Vote(request) => serve_vote(group, &request).await,
         Body::TransferLeader(request) => serve_transfer(group, &request).await,
         Body::ReadIndex(request) => {
-            group.wake();
-            group.replication.commit_demand.raise();
             read_index_response(group, group.read_rounds.join_as_leader(&request).await)
         }
         Body::CloseAt(request) => {
