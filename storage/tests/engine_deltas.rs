@@ -375,3 +375,19 @@ async fn busy_ranges_of_a_file_become_due_together() {
     tables[0].flush_due().await;
     assert!(tables[1].wants_flush());
 }
+
+#[tokio::test]
+async fn several_memtables_cost_no_more_to_flush_than_one() {
+    let written_bytes = async |memtables: u64| {
+        let opened = TestEngine::new(&SimDisk::new(), large_steps());
+        let (mut model, mut rng) = (Model::default(), SeededRng::new(1));
+        for _ in 0..memtables {
+            write(&opened.table, &mut model, &mut rng, 1200 / memtables);
+            opened.table.freeze(vec![]);
+        }
+        opened.table.flushed(model.position).await.unwrap();
+        assert_matches(&opened.table, &model);
+        opened.engine.stats().written_bytes
+    };
+    assert_eq!(written_bytes(4).await, written_bytes(1).await);
+}

@@ -15,11 +15,12 @@ use redb::{Table, WriteTransaction};
 use super::delta::{self, Compactor, RowTables, RunList, StoredRecord};
 use super::error::EngineError;
 use super::file::{EngineFile, Writer};
+use super::flush_rows;
 use super::flush_selection;
 use super::gc::{self, GcProgress};
 use super::history::{HISTORY, HistoryKey, RunWriter};
 use super::index::{self, Entries};
-use super::memtable::{MemTable, Slots};
+use super::memtable::Slots;
 use super::range::{FlushJob, FrozenData};
 use super::record::{self, Ending, Record};
 use super::store::{SharedState, StopMode};
@@ -149,9 +150,7 @@ impl<'a> Flush<'a> {
         let others = jobs.iter().filter(|job| !is_scattered(job));
         let to_run = scattered.iter().map(|job| (*job, Target::DeltaRun));
         for (job, target) in to_run.chain(others.map(|job| (job, Target::Current))) {
-            for table in &job.tables {
-                transaction = flush_table(writer, transaction, job, table, target, common)?;
-            }
+            transaction = flush_memtables(writer, transaction, job, target, common)?;
         }
         let mut collected = Vec::new();
         let mut tables = writer.tables(&transaction)?;
@@ -191,12 +190,11 @@ enum Target {
     DeltaRun,
 }
 
-/// Writes a memtable in steps. Returns the transaction to continue with.
-fn flush_table(
+/// Writes a job's memtables in steps. Returns the transaction to continue with.
+fn flush_memtables(
     writer: &Writer<'_>,
     mut transaction: WriteTransaction,
     job: &FlushJob,
-    table: &MemTable,
     target: Target,
     common: &SharedState,
 ) -> Result<WriteTransaction, EngineError> {
@@ -207,9 +205,9 @@ fn flush_table(
         .ancestors
         .iter()
         .map(|ancestor| ancestor.last_run + 1);
-    let through = ancestors.max().unwrap_or(0).max(table.last_revision());
-    let prefetched = table.stored_records.get().map_or(&[][..], Vec::as_slice);
-    let mut rows = table.iter().enumerate().peekable();
+    let revisions = job.tables.iter().map(|table| table.last_revision());
+    let through = ancestors.chain(revisions).max().unwrap_or(0);
+    let mut rows = flush_rows::merge(&job.tables).peekable();
     while rows.peek().is_some() {
         let mut tables = writer.tables(&transaction)?;
         let mut row_writer = RowWriter {
@@ -222,9 +220,8 @@ fn flush_table(
             buffer: Vec::new(),
             appends: Vec::new(),
         };
-        for (at, (key, slots)) in rows.by_ref().take(step) {
-            let stored = prefetched.get(at).unwrap_or(&StoredRecord::Unknown);
-            row_writer.flush_key(key, slots, stored)?;
+        for row in rows.by_ref().take(step) {
+            row_writer.flush_key(row.key, &row.slots, row.stored)?;
         }
         row_writer.finish()?;
         drop(tables);
@@ -279,7 +276,7 @@ impl<'a> Tables<'a> {
     }
 }
 
-/// The destination tables for one memtable's keys.
+/// The destination tables for one range's keys.
 struct RowWriter<'f, 't> {
     rows: &'f mut RowTables<'t>,
     target: Target,

@@ -1,6 +1,6 @@
 //! MVCC history on disk: superseded versions, stored as sorted runs of blocks.
 //!
-//! A flush writes the versions it supersedes as one run per memtable. Records are sorted by key,
+//! A flush writes the versions it supersedes as runs, one per step. Records are sorted by key,
 //! newest first, and packed many to a block. One redb row per record would cost more CPU time and
 //! disk space than the rest of the flush combined.
 //!

@@ -95,6 +95,14 @@ impl Slots {
         }
     }
 
+    /// Adds versions that are newer than all of these.
+    pub(super) fn append(&mut self, newer: &Self) {
+        match self {
+            Self::One(_) => *self = Self::Many([self.as_slice(), newer.as_slice()].concat()),
+            Self::Many(slots) => slots.extend_from_slice(newer.as_slice()),
+        }
+    }
+
     /// Adds a version, drops those superseded at or below `floor`, and returns the change in size
     /// in bytes.
     fn push(&mut self, slot: Slot, floor: u64) -> isize {

@@ -21,6 +21,7 @@ mod error;
 mod export;
 mod file;
 mod flush;
+mod flush_rows;
 mod flush_selection;
 mod flush_timer;
 mod gc;
