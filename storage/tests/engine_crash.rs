@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::engine_kit;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use crate::engine_kit::{DIR, Model, TestEngine, bytes, options};
@@ -366,23 +366,29 @@ async fn stale_block_never_returns_wrong_data() {
     }
     let mut rejected = 0;
     for (number, ([newer, second], model)) in states.iter().enumerate() {
+        let mut tried = BTreeSet::new();
         for ([older, _], _) in &states[..number] {
             let len = older.len().min(newer.len());
             for at in (BLOCK_BYTES..len).step_by(BLOCK_BYTES) {
                 let block = at..(at + BLOCK_BYTES).min(len);
-                if older[block.clone()] == newer[block.clone()] {
+                let old = &older[block.clone()];
+                if *old == newer[block.clone()] || !tried.insert((at, old)) {
                     continue;
                 }
                 let disk = SimDisk::new();
                 disk.create_dir_all(Path::new(DIR)).unwrap();
                 let mut stale = newer.clone();
-                stale[block.clone()].copy_from_slice(&older[block]);
+                stale[block].copy_from_slice(old);
                 for (path, data) in names.iter().zip([&stale, second]) {
                     disk.write_atomically(path, data).unwrap();
                 }
                 let result = match TestEngine::try_new(&disk, options()) {
                     Ok(reopened) => {
-                        assert_eq!(compare(&reopened.table, model, true), Ok(()), "at {at}");
+                        for key in (0..KEYS).map(|key| model.key(key)) {
+                            if let Ok(history) = reopened.table.history(&key, usize::MAX) {
+                                assert!(history == model.history(&key, usize::MAX), "at {at}");
+                            }
+                        }
                         reopened.engine.close().await
                     }
                     Err(error) => Err(error),

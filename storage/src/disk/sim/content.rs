@@ -21,11 +21,11 @@ impl FileChange {
             Self::Write { offset, data } => {
                 let end = offset + data.len();
                 if bytes.len() < end {
-                    bytes.resize(end, 0);
+                    resize(bytes, end);
                 }
                 bytes[*offset..end].copy_from_slice(data);
             }
-            Self::SetLen(len) => bytes.resize(*len, 0),
+            Self::SetLen(len) => resize(bytes, *len),
         }
     }
 
@@ -65,6 +65,12 @@ impl FileChange {
             }
         }
     }
+}
+
+/// Truncates, or extends with zeros. In a debug build, `Vec::resize` writes one byte at a time.
+fn resize(bytes: &mut Vec<u8>, len: usize) {
+    bytes.truncate(len);
+    bytes.append(&mut vec![0; len - bytes.len()]);
 }
 
 /// A file's bytes.
@@ -144,7 +150,7 @@ impl Content {
         }
         let lost_percent = rng.below(101);
         let mut bytes = std::mem::take(&mut self.durable);
-        bytes.resize(end.next_multiple_of(SECTOR_BYTES), 0);
+        resize(&mut bytes, end.next_multiple_of(SECTOR_BYTES));
         for (sector, changes) in touched {
             let kept = if rng.percent(lost_percent) {
                 rng.below(changes.len() as u64) as usize
