@@ -104,8 +104,8 @@ def _replication_counts(cluster: Cluster) -> Counter[str]:
 def write_amplification(server: str, settings: Settings) -> Figures:
     """Measures the bytes written per put and replica, in intervals, until the data has grown enough."""
     load = Load(settings.write_seconds, keys=RANDOM_KEYS, warmup=False)
-    puts: list[int] = []
-    costs, errors = [], 0
+    puts: list[float] = []
+    costs, errors = [], 0.0
     with settings.cluster(server) as cluster:
         after = statistics.mean(written_bytes(node.pid) for node in cluster.nodes)
         while not puts or sum(puts) < settings.write_growth * puts[0]:
@@ -117,7 +117,7 @@ def write_amplification(server: str, settings: Settings) -> Figures:
             puts.append(result.requests)
             costs.append((after - before) / result.requests)
             errors += result.errors
-            print(f"    {sum(puts):,} puts, {errors} failed: {costs[-1]:,.0f} bytes each", file=sys.stderr)
+            print(f"    {sum(puts):,.0f} puts, {errors:.0f} failed: {costs[-1]:,.0f} B each", file=sys.stderr)
     figures = {"rate": puts[0] / load.seconds, "first": costs[0], "errors": errors}
     if len(puts) > 1:
         figures["mean"] = sum(cost * count for cost, count in zip(costs, puts, strict=True)) / sum(puts)
