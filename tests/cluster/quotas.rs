@@ -65,7 +65,7 @@ async fn a_quota_merges_a_split_keyspace_and_counts_all_its_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quota_that_waits_for_merges_can_be_dropped() {
+async fn a_quota_that_waits_for_merges_is_shown_and_can_be_dropped() {
     let mut cluster = Cluster::start(3).await;
     cluster.expect_line(0, "upgrade finish").await;
     cluster.expect_line(0, "range split app/m").await;
@@ -85,6 +85,11 @@ async fn a_quota_that_waits_for_merges_can_be_dropped() {
             .alter_keyspace("default", change.clone())
             .await
             .is_ok()
+    })
+    .await;
+    wait_until("the quota to be shown", READY_TIMEOUT, async || {
+        let shown = cluster.run(&["config", "quota", "show", "app"]).await;
+        shown.code == 0 && shown.stderr.contains("waits for a range merge")
     })
     .await;
     wait_until("the quota to be dropped", READY_TIMEOUT, async || {

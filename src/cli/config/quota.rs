@@ -96,11 +96,15 @@ async fn usages(client: &Client) -> Result<Vec<PrefixUse>, CliError> {
     Ok(ranges.into_iter().flat_map(|range| range.quotas).collect())
 }
 
-/// Whether the keyspace's options contain a quota for this prefix.
-async fn is_saved(client: &Client, prefix: &str) -> Result<bool, CliError> {
+/// The prefixes whose quota is saved but missing from `usages`, because it waits for merges or for a leader.
+async fn pending_prefixes(client: &Client, usages: &[PrefixUse]) -> Result<Vec<String>, CliError> {
     let keyspace = client.admin().keyspace(client.keyspace_name()).await?;
     let options = keyspace.and_then(|keyspace| keyspace.options);
-    Ok(options.is_some_and(|options| options.quotas.iter().any(|quota| quota.prefix == prefix)))
+    let saved = options.into_iter().flat_map(|options| options.quotas);
+    Ok(saved
+        .filter(|quota| usages.iter().all(|usage| usage.prefix != quota.prefix))
+        .map(|quota| quota.prefix)
+        .collect())
 }
 
 async fn change(client: &Client, prefix: &str, quota: PrefixQuota) -> Result<Keyspace, CliError> {
@@ -158,11 +162,20 @@ async fn set(args: SetArgs, client: &Client, output: &mut Output) -> Result<(), 
 async fn show(args: ShowArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let filter = args.prefix.as_ref().map(prefix_of).transpose()?;
     let mut usages = usages(client).await?;
-    usages.retain(|usage| filter.as_ref().is_none_or(|filter| usage.prefix == *filter));
-    match (&filter, usages.is_empty()) {
-        (Some(filter), true) => Err(no_quota(filter)),
-        _ => print(output, &usages),
+    let mut pending = pending_prefixes(client, &usages).await?;
+    if let Some(filter) = filter {
+        usages.retain(|usage| usage.prefix == filter);
+        pending.retain(|prefix| *prefix == filter);
+        if usages.is_empty() && pending.is_empty() {
+            return Err(no_quota(&filter));
+        }
     }
+    for prefix in pending {
+        output.notice(&format!(
+            "the quota for {prefix:?} is saved, but waits for a range merge or a leader; see `quorate ranges`"
+        ));
+    }
+    print(output, &usages)
 }
 
 fn print(output: &mut Output, usages: &[PrefixUse]) -> Result<(), CliError> {
@@ -205,12 +218,9 @@ fn no_quota(prefix: &str) -> CliError {
 
 async fn remove(args: DropArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let prefix = prefix_of(&args.prefix)?;
-    // No range reports the usage of a quota that is waiting for merges.
-    let is_enforced = usages(client)
-        .await?
-        .iter()
-        .any(|usage| usage.prefix == prefix);
-    if !is_enforced && !is_saved(client, &prefix).await? {
+    let usages = usages(client).await?;
+    let is_enforced = usages.iter().any(|usage| usage.prefix == prefix);
+    if !is_enforced && !pending_prefixes(client, &usages).await?.contains(&prefix) {
         return Err(no_quota(&prefix));
     }
     change(client, &prefix, PrefixQuota::default()).await?;
