@@ -231,7 +231,7 @@ fn is_corruption(error: &(dyn Error + 'static)) -> bool {
         || engine.is_some_and(|engine| {
             matches!(
                 engine,
-                EngineError::CorruptBlock { .. } | EngineError::Corrupt { .. }
+                EngineError::CorruptFile { .. } | EngineError::Corrupt { .. }
             )
         })
         || wrapped.is_some_and(|wrapped| is_corruption(wrapped))

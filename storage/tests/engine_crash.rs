@@ -340,7 +340,7 @@ async fn zeroed_block_is_corruption() {
             Err(error) => Some(error),
         };
         if let Some(error) = error {
-            let is_corruption = matches!(error, EngineError::CorruptBlock { .. });
+            let is_corruption = matches!(error, EngineError::CorruptFile { .. });
             assert!(is_corruption, "zeros from byte {at} on: {error:?}");
             corrupt += 1;
         }
@@ -395,7 +395,7 @@ async fn stale_block_never_returns_wrong_data() {
                 };
                 if let Err(error) = result {
                     assert!(
-                        matches!(error, EngineError::CorruptBlock { .. }),
+                        matches!(error, EngineError::CorruptFile { .. }),
                         "{error:?}"
                     );
                     rejected += 1;
@@ -404,6 +404,21 @@ async fn stale_block_never_returns_wrong_data() {
         }
     }
     assert!(rejected > 0, "no older block was noticed");
+}
+
+#[tokio::test]
+async fn truncated_file_is_reported_as_corrupt() {
+    let (disk, _) = filled().await;
+    let path = Path::new(DIR).join("engine-0.redb");
+    let whole = disk.read_whole(&path).unwrap();
+    let blocks = (0..whole.len()).step_by(BLOCK_BYTES);
+    for len in blocks.chain([100, 512, 5000, whole.len() - 1]) {
+        disk.write_atomically(&path, &whole[..len]).unwrap();
+        let error = TestEngine::try_new(&disk, options()).err();
+        let is_corruption = matches!(error, Some(EngineError::CorruptFile { .. }));
+        assert!(is_corruption, "cut to {len} bytes: {error:?}");
+        assert!(disk.read_whole(&path).unwrap() == whole[..len], "{len}");
+    }
 }
 
 #[tokio::test]

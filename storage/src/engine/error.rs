@@ -4,11 +4,30 @@
 //! applied data stays in memory. Retrying helps only if the variant says so.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::pages::PageCorruption;
+/// The part of an engine file that failed verification.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FileDamage {
+    /// A block of 4,096 bytes, by its number.
+    #[error("block {0} does not match its checksum")]
+    Block(u64),
+    /// The first sector.
+    #[error("its header is invalid")]
+    Header,
+    /// A checksum table is damaged, outdated or cut off.
+    #[error("its checksum tables do not match its header")]
+    ChecksumTables,
+    /// The journal that the header refers to.
+    #[error("the .journal file of its interrupted conversion is missing or damaged")]
+    Journal,
+    /// redb rejected the file, although the blocks that it read matched their checksums.
+    #[error("it is truncated or inconsistent")]
+    Structure,
+}
 
 /// An engine error. Cheap to clone, because one failure is delivered to every waiter.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -26,15 +45,10 @@ pub enum EngineError {
     /// redb returned an error. Fatal.
     #[error("storage engine database error")]
     Database(#[source] Arc<redb::Error>),
-    /// A block of a file does not match its checksum. Fatal: the file can no longer be trusted, and
-    /// the replicas in it must be replaced.
-    #[error("file {file} is corrupt at block {block}")]
-    CorruptBlock {
-        /// Name of the file.
-        file: Arc<str>,
-        /// Number of the 4096-byte block, counted from the file's start.
-        block: u64,
-    },
+    /// A file failed verification. Fatal: the file can no longer be trusted, and the replicas in it
+    /// must be replaced.
+    #[error("file {file} is corrupt: {damage}")]
+    CorruptFile { file: Arc<str>, damage: FileDamage },
     /// A stored record does not match its checksum, or cannot be decoded. The record is never
     /// returned as data, and other keys are still served.
     #[error("the record of key {key:02x?} is corrupt: {what}")]
@@ -113,9 +127,7 @@ impl EngineError {
     /// Whether the error is fatal, so that the engine can no longer write.
     pub fn is_fatal(&self) -> bool {
         match self {
-            Self::Io { .. } | Self::Database(_) | Self::CorruptBlock { .. } | Self::Panicked => {
-                true
-            }
+            Self::Io { .. } | Self::Database(_) | Self::CorruptFile { .. } | Self::Panicked => true,
             Self::Corrupt { .. }
             | Self::BelowFloor { .. }
             | Self::Version { .. }
@@ -132,9 +144,23 @@ impl EngineError {
         }
     }
 
+    pub(super) fn corrupt_file(path: &Path, damage: FileDamage) -> Self {
+        let file = path
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into();
+        Self::CorruptFile { file, damage }
+    }
+
+    /// Extracts the corruption that the block layer has reported through an I/O error.
+    pub(super) fn wrapped_in(error: &io::Error) -> Option<Self> {
+        error.get_ref()?.downcast_ref::<Self>().cloned()
+    }
+
     pub(super) fn io(action: &'static str) -> impl FnOnce(io::Error) -> Self {
-        move |source| match PageCorruption::from_io_error(&source) {
-            Some(corruption) => corruption.into(),
+        move |source| match Self::wrapped_in(&source) {
+            Some(corruption) => corruption,
             None => Self::Io {
                 action,
                 source: Arc::new(source),
@@ -151,21 +177,12 @@ impl EngineError {
     }
 }
 
-impl From<PageCorruption> for EngineError {
-    fn from(corruption: PageCorruption) -> Self {
-        Self::CorruptBlock {
-            file: corruption.file,
-            block: corruption.block,
-        }
-    }
-}
-
 impl From<redb::Error> for EngineError {
     fn from(error: redb::Error) -> Self {
         if let redb::Error::Io(source) = &error
-            && let Some(corruption) = PageCorruption::from_io_error(source)
+            && let Some(corruption) = Self::wrapped_in(source)
         {
-            return corruption.into();
+            return corruption;
         }
         Self::Database(Arc::new(error))
     }

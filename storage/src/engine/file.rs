@@ -14,7 +14,7 @@ use redb::{Database, ReadableDatabase, ReadableTable, Table, WriteTransaction};
 
 use super::EngineOptions;
 use super::delta::RunList;
-use super::error::EngineError;
+use super::error::{EngineError, FileDamage};
 use super::flush::Tables;
 use super::pages::{Backend, Pages};
 use super::range::{FlushJob, Range};
@@ -62,7 +62,7 @@ struct OpenRanges {
 impl fmt::Debug for EngineFile {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.debug_tuple("EngineFile")
-            .field(&self.pages.name)
+            .field(&self.pages.path)
             .finish()
     }
 }
@@ -458,7 +458,7 @@ impl Opener<'_> {
         match file.close() {
             Ok(()) => Ok(record.files.max(1)),
             // Nothing has been written yet, so the file was already corrupt.
-            Err(EngineError::Panicked) => Err(corrupt_file_error(&file.pages.name)),
+            Err(EngineError::Panicked) => Err(structure_error(path)),
             Err(error) => Err(error),
         }
     }
@@ -466,20 +466,19 @@ impl Opener<'_> {
     /// Checksums keep flipped bits from reaching redb, but a truncated file, or a stale block in
     /// layout version 1, can still make it panic. Such a panic is reported as corruption.
     fn open_file(&self, path: &Path) -> Result<(EngineFile, FileRecord), EngineError> {
-        let name: Arc<str> = path
-            .file_name()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into();
-        let opened = catch_unwind(AssertUnwindSafe(|| self.try_open_file(path, &name)));
-        opened.unwrap_or_else(|_| Err(corrupt_file_error(&name)))
+        match catch_unwind(AssertUnwindSafe(|| self.try_open_file(path))) {
+            Ok(Err(EngineError::Database(error)))
+                if matches!(*error, redb::Error::Corrupted(_)) =>
+            {
+                tracing::error!(file = %path.display(), %error, "redb rejected an engine file");
+                Err(structure_error(path))
+            }
+            Ok(opened) => opened,
+            Err(_) => Err(structure_error(path)),
+        }
     }
 
-    fn try_open_file(
-        &self,
-        path: &Path,
-        name: &Arc<str>,
-    ) -> Result<(EngineFile, FileRecord), EngineError> {
+    fn try_open_file(&self, path: &Path) -> Result<(EngineFile, FileRecord), EngineError> {
         let pages = Arc::new(Pages::open(self.disk, path)?);
         let database = redb::Builder::new()
             .set_cache_size(self.cache_bytes)
@@ -489,17 +488,14 @@ impl Opener<'_> {
         let record = stored
             .as_ref()
             .map(|stored| FileRecord::decode(stored.value()));
-        let record = record.ok_or_else(|| corrupt_file_error(name))??;
+        let record = record.ok_or_else(|| structure_error(path))??;
         Ok((file, record))
     }
 }
 
 /// The error for a corrupt file in which no specific block can be identified.
-fn corrupt_file_error(name: &Arc<str>) -> EngineError {
-    EngineError::CorruptBlock {
-        file: name.clone(),
-        block: 0,
-    }
+fn structure_error(path: &Path) -> EngineError {
+    EngineError::corrupt_file(path, FileDamage::Structure)
 }
 
 /// A file's own record: its number, and the total number of files.

@@ -49,7 +49,7 @@ use quorate_types::Author;
 
 pub use changes::{Changes, KeyWrite};
 pub use delta::DeltaOptions;
-pub use error::EngineError;
+pub use error::{EngineError, FileDamage};
 pub use export::Export;
 pub use hash::StateHash;
 pub use index::{IndexPage, IndexProgress, IndexRequest};

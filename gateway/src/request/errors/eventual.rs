@@ -38,7 +38,7 @@ pub(crate) fn eventual_code_and_reason(error: &EventualError) -> (Code, Reason) 
             (Code::DataLoss, Reason::DataLoss)
         }
         EventualError::Engine(error) => match error.as_ref() {
-            EngineError::Corrupt { .. } | EngineError::CorruptBlock { .. } => {
+            EngineError::Corrupt { .. } | EngineError::CorruptFile { .. } => {
                 (Code::DataLoss, Reason::DataLoss)
             }
             _ => (Code::Internal, Reason::Internal),

@@ -13,7 +13,7 @@ pub(in crate::engine) struct Backend(pub(in crate::engine) Arc<Pages>);
 
 impl fmt::Debug for Backend {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_tuple("Backend").field(&self.0.name).finish()
+        out.debug_tuple("Backend").field(&self.0.path).finish()
     }
 }
 

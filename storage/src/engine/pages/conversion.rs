@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use super::Pages;
 use super::header::Header;
 use super::layout::{BLOCK_BYTES, GROUP_BYTES, Layout, PACKED_BLOCK_BYTES, group_offset};
+use crate::engine::error::FileDamage;
 
 /// Progress is logged once per this many groups, which is 1 GiB.
 const GROUPS_PER_LOG_LINE: usize = 256;
@@ -36,7 +37,7 @@ impl Pages {
             return self.persist_header(&header);
         }
         if group.is_multiple_of(GROUPS_PER_LOG_LINE) && remaining_bytes > GROUP_BYTES {
-            tracing::info!(file = %self.name, remaining_bytes, "converting engine file to layout 2");
+            tracing::info!(file = %self.path.display(), remaining_bytes, "converting engine file to layout 2");
         }
         let mut packed = vec![0; remaining_bytes.min(GROUP_BYTES) as usize];
         self.file.read_at(&mut packed, group_offset(group))?;
@@ -64,7 +65,8 @@ impl Pages {
                 .then(|| self.disk.read_whole(&path))
                 .transpose()?;
             let journal = journal.filter(|journal| crc32fast::hash(journal) == crc);
-            self.overwrite_group(header, &journal.ok_or_else(|| self.corruption_error(0))?)?;
+            let journal = journal.ok_or_else(|| self.corruption_error(FileDamage::Journal))?;
+            self.overwrite_group(header, &journal)?;
         }
         if has_journal {
             self.disk.remove(&path)?;
@@ -89,7 +91,7 @@ impl Pages {
         header.journal_crc = None;
         self.persist_header(header)?;
         if is_last && group > 0 {
-            tracing::info!(file = %self.name, "converted engine file to layout 2");
+            tracing::info!(file = %self.path.display(), "converted engine file to layout 2");
         }
         Ok(())
     }

@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
-use super::error::EngineError;
+use super::error::{EngineError, FileDamage};
 use crate::disk::{Disk, DiskFile, DiskMutex, OpenMode, run_blocking};
 pub(super) use backend::Backend;
 use checksums::{ChecksumTables, Digest, EMPTY_TABLE, block_checksum};
@@ -38,21 +38,6 @@ use layout::{GROUP_BLOCKS, Layout, PACKED_BLOCK_BYTES, Slot, group_offset};
 
 /// See [`PageCounts::incremental_sync`].
 const UNSYNCED_BYTES_MAX: usize = 2 << 20;
-
-/// A block that does not match its checksum.
-#[derive(Clone, Debug, thiserror::Error)]
-#[error("block {block} of {file} does not match its checksum")]
-pub(super) struct PageCorruption {
-    pub(super) file: Arc<str>,
-    pub(super) block: u64,
-}
-
-impl PageCorruption {
-    /// Extracts the checksum failure from an I/O error that redb passed through.
-    pub(super) fn from_io_error(error: &io::Error) -> Option<Self> {
-        error.get_ref()?.downcast_ref::<Self>().cloned()
-    }
-}
 
 /// Write statistics of a file.
 #[derive(Debug, Default)]
@@ -67,10 +52,9 @@ pub(super) struct PageCounts {
 
 /// The blocks of one file. Its locks are acquired in the order of their fields.
 pub(super) struct Pages {
-    pub(super) name: Arc<str>,
+    pub(super) path: PathBuf,
     pub(super) counts: PageCounts,
     disk: Arc<dyn Disk>,
-    path: PathBuf,
     file: Arc<dyn DiskFile>,
     /// Also serializes syncs, resizes and conversion steps.
     header: DiskMutex<Header>,
@@ -96,9 +80,9 @@ impl Pages {
         let open_error = |error| EngineError::io("open a file")(error);
         let pages = Self::new(disk, path, OpenMode::Existing).map_err(open_error)?;
         let mut sector = [0; SECTOR_BYTES];
-        pages.file.read_at(&mut sector, 0).map_err(open_error)?;
+        pages.read_stored(&mut sector, 0).map_err(open_error)?;
         let header = Header::decode(&sector).map_err(|error| match error {
-            HeaderError::Corrupt => open_error(pages.corruption_error(0)),
+            HeaderError::Corrupt => EngineError::corrupt_file(path, FileDamage::Header),
             HeaderError::UnknownVersion(found) => EngineError::Version {
                 what: "an engine file",
                 found,
@@ -111,14 +95,9 @@ impl Pages {
 
     fn new(disk: &Arc<dyn Disk>, path: &Path, mode: OpenMode) -> io::Result<Self> {
         Ok(Self {
-            name: path
-                .file_name()
-                .unwrap_or_default()
-                .to_string_lossy()
-                .into(),
+            path: path.to_owned(),
             counts: PageCounts::default(),
             disk: disk.clone(),
-            path: path.to_owned(),
             file: disk.open(path, mode)?,
             header: DiskMutex::default(),
             layout: RwLock::default(),
@@ -135,8 +114,7 @@ impl Pages {
         let mut checksums = ChecksumTables::default();
         for group in 0..header.layout.table_count(self.block_count()?) {
             let mut table = EMPTY_TABLE;
-            self.file
-                .read_at(table.as_flattened_mut(), group_offset(group))?;
+            self.read_stored(table.as_flattened_mut(), group_offset(group))?;
             checksums.push_stored(&table);
             if group >= header.digest.tables as usize {
                 // If its sync failed, this table is only in the page cache. Write it again before a digest covers it.
@@ -144,16 +122,26 @@ impl Pages {
             }
         }
         if checksums.digest(header.digest.tables as usize) != header.digest {
-            return Err(self.corruption_error(0));
+            return Err(self.corruption_error(FileDamage::ChecksumTables));
         }
         *self.checksums.lock() = checksums;
         *self.header.lock() = header;
         Ok(())
     }
 
-    fn corruption_error(&self, block: u64) -> io::Error {
-        let file = self.name.clone();
-        io::Error::new(io::ErrorKind::InvalidData, PageCorruption { file, block })
+    fn corruption_error(&self, damage: FileDamage) -> io::Error {
+        let error = EngineError::corrupt_file(&self.path, damage);
+        io::Error::new(io::ErrorKind::InvalidData, error)
+    }
+
+    /// Fills `out`. A file that ends before that is corrupt.
+    fn read_stored(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file
+            .read_at(out, offset)
+            .map_err(|error| match error.kind() {
+                io::ErrorKind::UnexpectedEof => self.corruption_error(FileDamage::Structure),
+                _ => error,
+            })
     }
 
     fn read_layout(&self) -> RwLockReadGuard<'_, Layout> {
@@ -203,11 +191,11 @@ impl Pages {
     }
 
     fn read_aligned(&self, first: u64, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.file.read_at(out, offset)?;
+        self.read_stored(out, offset)?;
         for (number, data) in (first..).zip(out.chunks_exact(BLOCK_BYTES)) {
             let expected = self.checksums.lock().get(Slot::of(number));
             if expected != Some(block_checksum(number, data)) {
-                return Err(self.corruption_error(number));
+                return Err(self.corruption_error(FileDamage::Block(number)));
             }
         }
         Ok(())
@@ -215,12 +203,12 @@ impl Pages {
 
     fn read_packed(&self, first: u64, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let mut stored = vec![0; out.len() / BLOCK_BYTES * PACKED_BLOCK_BYTES];
-        self.file.read_at(&mut stored, offset)?;
+        self.read_stored(&mut stored, offset)?;
         let blocks = (first..).zip(stored.chunks_exact(PACKED_BLOCK_BYTES));
         for ((number, stored), out) in blocks.zip(out.chunks_exact_mut(BLOCK_BYTES)) {
             let (data, checksum) = stored.split_at(BLOCK_BYTES);
             if checksum != block_checksum(number, data) {
-                return Err(self.corruption_error(number));
+                return Err(self.corruption_error(FileDamage::Block(number)));
             }
             out.copy_from_slice(data);
         }

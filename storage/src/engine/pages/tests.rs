@@ -63,8 +63,18 @@ fn convert(pages: &Pages) -> io::Result<()> {
 fn read(pages: &Pages, first: u64, blocks: usize) -> Result<Vec<u8>, u64> {
     let mut out = vec![0; blocks * BLOCK_BYTES];
     let result = pages.read_blocks(first, &mut out);
-    result.map_err(|error| PageCorruption::from_io_error(&error).unwrap().block)?;
-    Ok(out)
+    match result.map_err(|error| damage_of(EngineError::wrapped_in(&error))) {
+        Ok(()) => Ok(out),
+        Err(FileDamage::Block(number)) => Err(number),
+        Err(other) => panic!("{other}"),
+    }
+}
+
+fn damage_of(error: Option<EngineError>) -> FileDamage {
+    match error {
+        Some(EngineError::CorruptFile { damage, .. }) => damage,
+        other => panic!("{other:?}"),
+    }
 }
 
 fn assert_intact(pages: &Pages) {
@@ -77,8 +87,8 @@ fn assert_intact(pages: &Pages) {
     }
 }
 
-fn assert_rejected(disk: &SimDisk) {
-    assert!(matches!(open(disk), Err(EngineError::CorruptBlock { .. })));
+fn assert_rejected(disk: &SimDisk, damage: FileDamage) {
+    assert_eq!(damage_of(open(disk).err()), damage);
 }
 
 /// Fails the power at every disk operation of `work`, and calls `check` with the reopened file.
@@ -161,17 +171,12 @@ fn flipped_bit_in_a_block_is_detected_before_and_after_conversion() {
 #[test]
 fn flipped_bit_in_the_header_or_a_table_is_detected() {
     let (disk, _) = filled(2);
-    for offset in [
-        0,
-        12,
-        100,
-        500,
-        511,
-        group_offset(0),
-        group_offset(1) + 4095,
-    ] {
+    let header = [0, 12, 100, 500, 511].map(|at| (at, FileDamage::Header));
+    let tables =
+        [group_offset(0), group_offset(1) + 4095].map(|at| (at, FileDamage::ChecksumTables));
+    for (offset, damage) in header.into_iter().chain(tables) {
         disk.flip_bit(Path::new(PATH), offset, 3).unwrap();
-        assert_rejected(&disk);
+        assert_rejected(&disk, damage);
         disk.flip_bit(Path::new(PATH), offset, 3).unwrap();
     }
     assert_intact(&open(&disk).unwrap());
@@ -201,7 +206,7 @@ fn lost_writes_of_a_block_and_its_checksum_are_detected() {
     assert_eq!(read(&open(&disk).unwrap(), FREE[1], 1), Err(FREE[1]));
     lose(group_offset(1));
     assert_eq!(read(&pages, FREE[1], 1), Err(FREE[1]));
-    assert_rejected(&disk);
+    assert_rejected(&disk, FileDamage::ChecksumTables);
 }
 
 #[test]
@@ -246,10 +251,10 @@ fn missing_or_corrupt_journal_is_detected() {
     let mut header = pages.header.lock();
     header.journal_crc = Some(1);
     pages.persist_header(&header).unwrap();
-    assert_rejected(&disk);
+    assert_rejected(&disk, FileDamage::Journal);
     let journal = Path::new("/engine/pages.journal");
     disk.write_atomically(journal, &[0; BLOCK_BYTES]).unwrap();
-    assert_rejected(&disk);
+    assert_rejected(&disk, FileDamage::Journal);
 }
 
 #[test]
