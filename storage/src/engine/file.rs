@@ -38,6 +38,7 @@ pub(super) struct EngineFile {
     waiting_writers: AtomicUsize,
     /// Whether the next flush goes ahead of compaction.
     is_flush_urgent: AtomicBool,
+    /// Locked before the state of any range, never after it.
     open_ranges: Mutex<OpenRanges>,
     /// Ranges with frozen data to flush.
     frozen: Mutex<BTreeSet<u64>>,

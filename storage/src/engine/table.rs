@@ -274,7 +274,7 @@ impl RangeTable {
         let common = &self.engine.common;
         let used = common.memory_bytes();
         used.saturating_mul(100) >= common.options.memory_bytes_max.saturating_mul(percent_max)
-            && self.range.state.read().memory_bytes() >= used / self.engine.range_count().max(1)
+            && self.memory_bytes() >= used / self.engine.range_count().max(1)
     }
 
     /// Waits until `position` is durable, or until flushes of other ranges have made
