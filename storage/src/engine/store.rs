@@ -22,7 +22,7 @@ use super::record::RangeMeta;
 use super::table::RangeTable;
 use super::view::MetaKind;
 use super::{EngineOptions, gc};
-use crate::disk::{Disk, Notifier, WorkerHandle, run_in_background};
+use crate::disk::{Disk, Notifier, WorkerHandle, run_blocking, run_in_background};
 
 /// The shutdown mode of the workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -436,7 +436,7 @@ impl Engine {
         // wait for a flush.
         let clear = || {
             Ok(gc::next_dropped(&file.view(), conflicts)?.is_some()
-                && gc::drop_step(file, options, conflicts)?)
+                && run_blocking(|| gc::drop_step(file, options, conflicts))?)
         };
         while file.has_dropping() && self.inner.fail_on_fatal(clear())? {}
         let opened = file.get_or_open_range(range, |ranges, view| {
