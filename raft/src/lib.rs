@@ -31,7 +31,7 @@ pub use node::{
     StartError,
 };
 
-/// Exported only for this crate's tests, which include openraft's conformance suite.
+/// Exported only for tests, which include openraft's conformance suite.
 #[doc(hidden)]
 pub mod testing {
     pub use crate::consensus::log_store::LogStore;

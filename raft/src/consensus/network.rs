@@ -124,6 +124,11 @@ impl ReplicationState {
         self.memory.lock().get(&node).copied().unwrap_or_default()
     }
 
+    /// Whether a follower's replica has ever responded to this one.
+    pub(crate) fn has_responded(&self, node: NodeId) -> bool {
+        self.memory.lock().contains_key(&node)
+    }
+
     /// The last index that a follower has acknowledged to this node, in any term.
     pub(super) fn match_index(&self, node: NodeId) -> u64 {
         self.match_index.lock().get(&node).map_or(0, |id| id.index)

@@ -2,6 +2,7 @@
 //! None of this is persisted: a new leader recovers the progress from the catalog and the log.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
@@ -40,7 +41,7 @@ const NOTICE_DELAY: Duration = Duration::from_millis(300);
 /// Maximum time to wait for all nodes to learn of a split.
 const NOTICE_MAX: Duration = Duration::from_secs(3);
 
-/// A replica's state for ending its range.
+/// A replica's state for ending its range, or for starting it as a successor.
 #[derive(Default)]
 pub(crate) struct SplitState {
     /// The catalog epoch and time at which the leader learned of the end, and when all nodes knew of it.
@@ -49,6 +50,8 @@ pub(crate) struct SplitState {
     pub(crate) is_draining: AtomicBool,
     /// The rounds left for the task that prefetches for the final flush, or 0 if none is running.
     pub(crate) prefetch_rounds: AtomicUsize,
+    /// When this replica, as a successor's leader, began to wait for followers to open theirs.
+    pub(crate) awaiting_followers_since: OnceLock<Instant>,
 }
 
 #[derive(Clone, Copy)]

@@ -1,9 +1,8 @@
 //! Lets a replica skip a split that it cannot reach through the log.
 //!
-//! A range that has ended sends no snapshots. A replica that needs one normally waits until a majority has
-//! started the successors and the catalog has dropped the parent. If that majority needs this very replica,
-//! because another node has failed, the keys would stay unavailable. The replica therefore deletes its copy of
-//! the parent early, and opens empty successors, which vote and receive snapshots.
+//! A range that has ended sends no snapshots. The catalog drops it only once a majority has started the
+//! successors, and that majority may need a replica that is waiting for such a snapshot. The replica therefore
+//! deletes its copy of the parent early, and opens empty successors, which vote and receive snapshots.
 //!
 //! This is safe because a message from a successor proves that the parent's `End` entry is committed, and a
 //! replica whose log lacks that entry was not part of the majority that stores it. The decision is persisted
@@ -18,6 +17,7 @@ use openraft::EntryPayload;
 use parking_lot::Mutex;
 use quorate_cluster::version::SKIPPED_SPLITS_VERSION;
 use quorate_proto::internal::command::Operation;
+use quorate_storage::log::LogId;
 use quorate_types::{RangeId, boxed_future, chain};
 use tokio::time::Instant;
 
@@ -38,11 +38,18 @@ struct SkippedFile {
     parents: Vec<u64>,
 }
 
+/// The last observed state of a parent's log.
+#[derive(Clone, Copy, Debug)]
+struct LogProgress {
+    last: Option<LogId>,
+    /// When to search the log for an `End` entry. `None` once it is found: a search reads all unapplied entries.
+    search_at: Option<Instant>,
+}
+
 /// The splits that have happened on other nodes but not on this one.
 #[derive(Debug, Default)]
 pub(crate) struct MissedSplits {
-    /// For each parent, the last index of its log and the time since which that has not changed.
-    progress: Mutex<BTreeMap<RangeId, (Option<u64>, Instant)>>,
+    progress: Mutex<BTreeMap<RangeId, LogProgress>>,
     /// The parents whose replicas this node has given up.
     skipped: Mutex<BTreeSet<RangeId>>,
 }
@@ -53,14 +60,26 @@ impl MissedSplits {
         self.skipped.lock().contains(&parent)
     }
 
-    /// Records the last index of a parent's log. Returns whether it has not changed for too long.
-    fn is_stuck(&self, parent: RangeId, last: Option<u64>) -> bool {
+    /// Records the last entry of a parent's log. Returns true, at most once per [`PROGRESS_TIMEOUT`], if the log
+    /// has not changed for that long and may lack the `End` entry.
+    fn is_stuck(&self, parent: RangeId, last: Option<LogId>) -> bool {
+        let now = Instant::now();
+        let search_at = Some(now + PROGRESS_TIMEOUT);
+        let fresh = LogProgress { last, search_at };
         let mut progress = self.progress.lock();
-        let known = progress.entry(parent).or_insert((last, Instant::now()));
-        if known.0 != last {
-            *known = (last, Instant::now());
+        let known = progress.entry(parent).or_insert(fresh);
+        let is_stuck = known.last == last && known.search_at.is_some_and(|at| now >= at);
+        if is_stuck || known.last != last {
+            *known = fresh;
         }
-        known.1.elapsed() >= PROGRESS_TIMEOUT
+        is_stuck
+    }
+
+    /// Records that the parent's log has an `End` entry, for as long as the log does not change.
+    fn record_end_entry(&self, parent: RangeId) {
+        if let Some(known) = self.progress.lock().get_mut(&parent) {
+            known.search_at = None;
+        }
     }
 }
 
@@ -103,11 +122,10 @@ impl Inner {
         {
             return;
         }
-        let last = self.log.group(parent.0).last().map(|id| id.index);
+        let last = self.log.group(parent.0).last();
         if !self.missed_splits.is_stuck(parent, last) {
             return;
         }
-        progress.lock().remove(&parent);
         if let Err(error) = this.skip_split(parent).await {
             tracing::warn!(range = %parent, error = %chain(&error), "failed to skip a missed split");
         }
@@ -121,6 +139,7 @@ impl Inner {
             return Ok(());
         };
         if self.has_end_entry(&group)? {
+            self.missed_splits.record_end_entry(parent);
             return Ok(());
         }
         // A running replica could still acknowledge the entry.

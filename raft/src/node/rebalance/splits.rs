@@ -12,6 +12,7 @@ use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::catalog::{CatalogView, RangeView};
 use quorate_cluster::replica_ids::node_of;
 use quorate_cluster::splits::with_successor_started;
+use quorate_cluster::version::SKIPPED_SPLITS_VERSION;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, End, command};
 use quorate_types::{NodeId, RangeId, boxed_future};
@@ -35,6 +36,8 @@ const SUCCESSOR_CREATION_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Polling interval while waiting for a successor.
 const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const CAMPAIGN_MAX: Duration = Duration::from_secs(2);
+/// How long the catalog keeps a parent for a healthy follower that has not reached its end.
+const FOLLOWER_WAIT_MAX: Duration = Duration::from_secs(120);
 
 impl RaftNode {
     /// Records another node's report that a range has ended. Its successors serve its keys from now on, if
@@ -211,12 +214,26 @@ impl Inner {
                 && group.has_own_entry()
                 // The eventual store must take over the parents' data before they are removed.
                 && self.eventual.get().is_none_or(|it| it.has_inherited(*range))
+                && !self.awaits_follower(&group, view)
             {
                 let range = *range;
                 let mark_started = move |base: &wire::Catalog| with_successor_started(base, range);
                 self.update_catalog_in_background(&group, Box::new(mark_started));
             }
         }
+    }
+
+    /// Whether a healthy follower may still be applying the log of `successor`'s parent. If the catalog dropped
+    /// the parent now, that follower would delete its data and need a snapshot. The successor serves meanwhile.
+    fn awaits_follower(&self, successor: &Group, view: &CatalogView) -> bool {
+        let since = &successor.split_state.awaiting_followers_since;
+        let is_applying = |node: NodeId| {
+            node != self.node && self.is_healthy(node) && !successor.replication.has_responded(node)
+        };
+        // In earlier versions, a follower that cannot reach the end itself waits for the parent to be dropped.
+        view.cluster_version() >= SKIPPED_SPLITS_VERSION
+            && since.get_or_init(Instant::now).elapsed() < FOLLOWER_WAIT_MAX
+            && successor.raft.voter_ids().map(node_of).any(is_applying)
     }
 
     /// Proposes the range's end, once the other nodes expect it and the membership is stable.

@@ -1,7 +1,11 @@
 //! Splits while the followers' flushes are slow, but their logs are not.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_proto::v1;
+use quorate_raft::Group;
+use quorate_raft::testing::pause_apply;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::splits::{KEYSPACE, await_settled, ranges, split};
@@ -11,8 +15,12 @@ const BACKLOG_BYTES: usize = 2 << 20;
 const SLOW_SYNC: Duration = Duration::from_secs(5);
 
 /// Creates the keyspace, and returns the nodes of its leader and followers.
-async fn create(world: &TestCluster) -> (usize, [usize; 2]) {
-    world.create(KEYSPACE, strong("ordered")).await;
+async fn create(world: &TestCluster, mode: &str) -> (usize, [usize; 2]) {
+    let options = v1::KeyspaceOptions {
+        mode: mode.to_owned(),
+        ..strong("ordered")
+    };
+    world.create(KEYSPACE, options).await;
     let leader = world.leader(KEYSPACE, "").await;
     let (mut followers, _) = world.replicas(KEYSPACE, "");
     followers.retain(|node| *node != leader);
@@ -57,7 +65,7 @@ async fn backlog_at_split(world: &TestCluster, leader: usize, followers: &[usize
 #[test]
 fn a_split_waits_until_a_majority_has_flushed() {
     with_cluster(1, async |world| {
-        let (leader, followers) = create(&world).await;
+        let (leader, followers) = create(&world, "strong").await;
         build_backlog(&world, leader, &followers).await;
         let backlog = backlog_at_split(&world, leader, &followers).await;
         assert!(backlog < BACKLOG_BYTES / 2, "{backlog}");
@@ -68,7 +76,7 @@ fn a_split_waits_until_a_majority_has_flushed() {
 #[test]
 fn a_follower_that_is_down_does_not_count_as_flushed() {
     with_cluster(2, async |world| {
-        let (leader, [first, second]) = create(&world).await;
+        let (leader, [first, second]) = create(&world, "strong").await;
         // The split is requested from the second node.
         let (down, slow) = if first == 1 {
             (second, first)
@@ -83,13 +91,54 @@ fn a_follower_that_is_down_does_not_count_as_flushed() {
     });
 }
 
+/// Pauses a follower's apply task, starts a split, and checks that both halves serve without the follower.
+/// Returns the follower's replica of the parent.
+async fn split_during_pause(world: &TestCluster, mode: &str, pause: Duration) -> Arc<Group> {
+    let (leader, [slow, _]) = create(world, mode).await;
+    let parent = ranges(world, leader)[0];
+    let replica = world.nodes[slow].group(parent).unwrap();
+    let paused = replica.clone();
+    tokio::spawn(async move { pause_apply(&paused, pause).await });
+    let started = Instant::now();
+    build_backlog(world, leader, &[]).await;
+    let request = v1::SplitRangeRequest {
+        keyspace: KEYSPACE.to_owned(),
+        key: "4".into(),
+    };
+    let split = world.gateways[leader].split_range(&request, started + SLOW_SYNC);
+    split.await.unwrap();
+    eventually("the range ends", || ranges(world, leader).len() == 2).await;
+    for (node, key) in [(leader, "0"), (slow, "1"), (leader, "6"), (slow, "7")] {
+        world.put(node, KEYSPACE, key, "after").await;
+        assert_eq!(world.value(slow, KEYSPACE, key).await.unwrap(), "after");
+    }
+    assert!(started.elapsed() < SLOW_SYNC, "{:?}", started.elapsed());
+    replica
+}
+
 #[test]
-fn a_split_does_not_wait_for_a_slow_minority() {
-    with_cluster(3, async |world| {
-        let (leader, [slow, _]) = create(&world).await;
-        let started = Instant::now();
-        build_backlog(&world, leader, &[slow]).await;
+fn a_slow_follower_keeps_its_data_through_a_split() {
+    for mode in ["strong", "mixed"] {
+        with_cluster(3, async |world| {
+            let pause = Duration::from_secs(15);
+            let replica = split_during_pause(&world, mode, pause).await;
+            sleep(SLOW_SYNC).await;
+            assert!(
+                replica.table().get(b"any").is_ok(),
+                "the replica is deleted"
+            );
+            sleep(pause).await;
+            assert!(replica.has_ended());
+            await_settled(&world).await;
+        });
+    }
+}
+
+#[test]
+fn a_split_completes_without_a_follower_that_never_catches_up() {
+    with_cluster(4, async |world| {
+        split_during_pause(&world, "strong", Duration::from_secs(3600)).await;
+        sleep(Duration::from_secs(120)).await;
         split(&world, KEYSPACE, "4").await;
-        assert!(started.elapsed() < SLOW_SYNC, "{:?}", started.elapsed());
     });
 }
