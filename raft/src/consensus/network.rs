@@ -86,6 +86,8 @@ pub(crate) struct FollowerMemory {
     pub(crate) percent: u32,
     /// The unflushed data of this range, in bytes.
     pub(crate) range_bytes: u64,
+    /// The committed entries of this range that await apply.
+    pub(crate) unapplied_entries: u64,
 }
 
 impl ReplicationState {
@@ -99,6 +101,7 @@ impl ReplicationState {
         let report = FollowerMemory {
             percent: response.memory_percent,
             range_bytes: response.unflushed_bytes,
+            unapplied_entries: response.unapplied_entries,
         };
         let mut memory = self.memory.lock();
         let previous = memory.insert(node, report);

@@ -182,12 +182,14 @@ impl Group {
         metrics.running_state.is_err()
     }
 
-    /// Whether a node's replica may have a long queue of entries to apply, because it waits for flushes. As
-    /// the leader, it could not serve requests until that queue is empty.
+    /// Whether a node's replica has a long queue of entries to apply, or may get one because it waits for
+    /// flushes. As the leader, it could not serve requests until that queue is empty.
     pub(crate) fn may_lag_in_apply(&self, node: NodeId) -> bool {
+        let report = self.replication.memory_of(node);
         // A quiesced range gets no new reports, and has had nothing to apply.
         !self.is_quiesced()
-            && super::backpressure::is_behind(self.replication.memory_of(node).percent)
+            && (super::backpressure::is_behind(report.percent)
+                || report.unapplied_entries > CAUGHT_UP_LAG_ENTRIES_MAX)
     }
 
     /// Whether a node's replica is caught up enough to take over leadership.

@@ -56,12 +56,14 @@ pub(super) fn failure(problem: &str) -> Body {
 /// Returns the range, the request's ID and the response.
 pub(super) async fn serve_append(append: QueuedAppend) -> (u64, u64, Body) {
     let range = append.group.range.0;
+    let committed = append.request.committed.map_or(0, |id| id.index);
     let body = match append_from_wire(append.request) {
         Ok(request) => match append.group.raft.append_entries(request).await {
             Ok(response) => Body::AppendResponse(wire::AppendResponse {
                 is_followed: append.group.has_subscribers(),
                 memory_percent: append.group.backlog.memory_percent(),
                 unflushed_bytes: append.group.table().memory_bytes() as u64,
+                unapplied_entries: committed.saturating_sub(append.group.applied().index),
                 ..append_result_to_wire(&response)
             }),
             Err(error) => failure(&error.to_string()),

@@ -110,7 +110,8 @@ impl Inner {
     }
 
     /// Picks the reachable voter with the highest match index. Voters that reach a quorum are preferred, then
-    /// those with a healthy disk, then those in this region that are nearly caught up.
+    /// those with a healthy disk, then those that keep up in apply, then those in this region that are nearly
+    /// caught up.
     fn pick_transfer_target(&self, group: &Arc<Group>) -> Option<u64> {
         let metrics = group.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -128,6 +129,7 @@ impl Inner {
                 (
                     self.can_lead(group, node_of(*id)),
                     has_fast_disk,
+                    !group.may_lag_in_apply(node_of(*id)),
                     is_near && index + CAUGHT_UP_LAG_ENTRIES_MAX >= last,
                     *index,
                     *id,

@@ -1,4 +1,4 @@
-//! Followers whose apply task waits for a flush must keep acknowledging entries.
+//! Followers whose apply task waits for a flush must keep acknowledging entries, and should not become leaders.
 
 use std::time::Duration;
 
@@ -11,10 +11,21 @@ const PAUSE: Duration = Duration::from_secs(30);
 /// More commits than openraft queues for the apply task by default.
 const PUTS: usize = 1_500;
 
-async fn write_while_followers_wait(world: SharedWorld) {
-    let leader = world.await_leader().await;
+fn settings() -> Settings {
+    Settings {
+        memory_bytes: 16 << 20,
+        ..Settings::default()
+    }
+}
+
+fn followers_of(world: &SharedWorld, leader: usize) -> [usize; 2] {
+    let followers: Vec<_> = world.all().filter(|node| *node != leader).collect();
+    followers.try_into().unwrap()
+}
+
+async fn write_during_pause(world: &SharedWorld, leader: usize, paused: &[usize]) {
     let (group, key) = world.group_of(leader, "default", b"key").unwrap();
-    for follower in world.all().filter(|node| *node != leader) {
+    for &follower in paused {
         let replica = world.group(follower).unwrap();
         tokio::spawn(async move { pause_apply(&replica, PAUSE).await });
     }
@@ -24,17 +35,37 @@ async fn write_while_followers_wait(world: SharedWorld) {
         assert_eq!(proposed.await.map(drop), Ok(()), "put {number}");
         world.count_completed();
     }
-    let lag = group.applied().index - world.group((leader + 1) % 3).unwrap().applied().index;
+    let lag = group.applied().index - world.group(paused[0]).unwrap().applied().index;
     assert!(lag > 1_400, "the pause ended too early: {lag}");
+    // Let both followers acknowledge the last entry.
+    tokio::time::sleep(Duration::from_millis(200)).await;
+}
+
+async fn write_while_followers_wait(world: SharedWorld) {
+    let leader = world.await_leader().await;
+    write_during_pause(&world, leader, &followers_of(&world, leader)).await;
     tokio::time::sleep(PAUSE).await;
 }
 
 #[test]
 fn writes_commit_while_both_followers_wait_for_a_flush() {
-    let settings = Settings {
-        memory_bytes: 16 << 20,
-        ..Settings::default()
-    };
     let name = "writes_commit_while_both_followers_wait_for_a_flush";
-    run_all(name, 1, &settings, write_while_followers_wait);
+    run_all(name, 1, &settings(), write_while_followers_wait);
+}
+
+async fn transfer_while_a_follower_waits(world: SharedWorld) {
+    let leader = world.await_leader().await;
+    // Among equal followers, the leader would pick the higher ID.
+    let [ready, slow] = followers_of(&world, leader);
+    write_during_pause(&world, leader, &[slow]).await;
+    let node = world.raft(leader).unwrap();
+    node.transfer_leaderships().await;
+    assert_eq!(world.await_leader().await, ready);
+    tokio::time::sleep(PAUSE).await;
+}
+
+#[test]
+fn leadership_avoids_a_follower_that_lags_in_apply() {
+    let name = "leadership_avoids_a_follower_that_lags_in_apply";
+    run_all(name, 1, &settings(), transfer_while_a_follower_waits);
 }
