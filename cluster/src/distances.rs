@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
 use quorate_types::NodeId;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::{Mutex, RwLock};
 
 use crate::catalog::CatalogView;
 

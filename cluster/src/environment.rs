@@ -5,10 +5,10 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use parking_lot::Mutex;
 use quorate_types::Timestamp;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use tracing_mutex::parkinglot::Mutex;
 
 /// The wall clock of a node. Durations are measured with tokio's own clock, which simulations
 /// pause and move.

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{HybridClock, NodeId, Timestamp};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::clock_offsets::{ClockEstimate, Offset, PeerClocks, Sample, exceeds_max_offset};
 use crate::environment::Clock;

@@ -5,7 +5,6 @@
 
 use std::ops::Bound;
 
-use parking_lot::Mutex;
 use quorate_cluster::catalog::CatalogError;
 use quorate_cluster::etcd_alarms::{SETTINGS, prefix_of};
 use quorate_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
@@ -16,6 +15,7 @@ use quorate_proto::internal::{Catalog, command};
 use quorate_raft::UpdateError;
 use tokio::time::Instant;
 use tonic::Status;
+use tracing_mutex::parkinglot::Mutex;
 
 use super::{EtcdStore, errors, find_keyspace};
 

@@ -10,10 +10,10 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http::HeaderMap;
 use http_body::Frame;
-use parking_lot::Mutex;
 use quorate_gateway::request::handler::{Handler, ResponseFuture};
 use quorate_proto::Rpc;
 use tonic::{Code, Status};
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::unsupported::add_unimplemented_message;
 

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use prost::Message;
 use quorate_proto::internal::{
     EventualChunk as Chunk, EventualRequest, EventualResponse, eventual_request::Request,
@@ -16,6 +15,7 @@ use quorate_proto::internal::{
 };
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::dependencies::PeerFailure;
 use crate::error::EventualError;

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use parking_lot::{Mutex, RwLock};
 use quorate_proto::internal::{
     EventualChunk as Chunk, EventualRequest, EventualResponse, Fetched, Joined,
     KeyState as WireState, Store, Stores, StoresTaken, eventual_request::Request,
@@ -25,6 +24,7 @@ use quorate_types::{NodeId, RangeId, Task, Timestamp};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::{Mutex, RwLock};
 
 use crate::EventualDependencies;
 use crate::anti_entropy::RepairHistory;

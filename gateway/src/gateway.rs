@@ -6,12 +6,12 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-use parking_lot::RwLock;
 use quorate_eventual::EventualNode;
 use quorate_raft::RaftNode;
 use quorate_types::{ClientId, NodeId, RangeId};
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::RwLock;
 
 use crate::metrics::Meters;
 use crate::request::admission::{Admission, Limits};

@@ -4,11 +4,11 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use prost::Message;
 use quorate_proto::internal::{Envelope, Failure, envelope::Body};
 use quorate_types::NodeId;
 use tokio::sync::oneshot;
+use tracing_mutex::parkinglot::Mutex;
 
 use super::{Class, ENVELOPE_MAX_BYTES, SendError, SharedTransport};
 

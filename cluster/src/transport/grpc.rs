@@ -9,7 +9,6 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
-use parking_lot::{Mutex, RwLock};
 use prost::Message;
 use quorate_proto::internal::peer_client::PeerClient;
 use quorate_proto::internal::peer_server::{Peer, PeerServer};
@@ -19,6 +18,7 @@ use quorate_types::{NodeId, chain};
 use tokio::sync::{mpsc, watch};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status, Streaming};
+use tracing_mutex::parkinglot::{Mutex, RwLock};
 
 use super::{Class, PEER_MESSAGE_MAX_BYTES, PeerHandler, PeerTransport, SendError};
 

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_proto::internal::{Envelope, envelope::Body};
 use quorate_types::NodeId;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use super::{Class, PeerHandler, PeerTransport, SendError};
 

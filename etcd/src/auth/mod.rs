@@ -8,7 +8,6 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_cluster::access::ROLE_ROOT;
 use quorate_cluster::access::change::{Change, with_access};
 use quorate_cluster::catalog::{CatalogError, CatalogView};
@@ -23,6 +22,7 @@ use quorate_proto::v1::change_access_request::{
 use quorate_raft::UpdateError;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
+use tracing_mutex::parkinglot::Mutex;
 
 use self::changes::{grants, roles, sorted, user, with_etcd_semantics};
 use self::grants::{to_grant, to_permission};

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use quorate_types::{NodeId, RangeId};
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::anti_entropy::repair::{PeerState, Repairer};
 use crate::dependencies::RangePlacement;

@@ -8,12 +8,12 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_proto::internal::{
     Stores, StoresTaken, eventual_request::Request, eventual_response::Response,
 };
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::coordinator::replicate::Replication;
 use crate::dependencies::PeerFailure;

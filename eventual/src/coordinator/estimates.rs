@@ -5,9 +5,9 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_types::RangeId;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::coordinator::staleness::{from_latencies, with_unacknowledged};
 use crate::node::Inner;

@@ -7,8 +7,8 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_types::{NodeId, per_mille};
+use tracing_mutex::parkinglot::Mutex;
 
 /// Samples kept per peer.
 const SAMPLES_MAX: usize = 128;

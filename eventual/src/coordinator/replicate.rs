@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_proto::internal::Store;
 use quorate_types::causal::Dot;
 use quorate_types::{Copies, NodeId, RangeId};
 use tokio::sync::Notify;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::dependencies::PeerFailure;
 use crate::node::Inner;

@@ -6,9 +6,9 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_types::NodeId;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Maximum age of an acknowledgement or a loss that counts for an estimate.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);

@@ -16,7 +16,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use parking_lot::Mutex;
 use quorate_proto::internal::{
     Collect, Collected, KeyState as WireState, eventual_request::Request,
     eventual_response::Response,
@@ -26,6 +25,7 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{RangeId, boxed_future};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::dependencies::Proposal;
 use crate::error::EventualError;

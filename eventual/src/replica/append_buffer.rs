@@ -6,8 +6,8 @@
 
 use std::sync::{Arc, Weak};
 
-use parking_lot::Mutex;
 use quorate_storage::log::{Done, GroupLog, LogEntry};
+use tracing_mutex::parkinglot::Mutex;
 
 /// The buffer is flushed at once when it holds this many writes.
 const BUFFERED_WRITES_MAX: usize = 128;

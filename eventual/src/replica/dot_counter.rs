@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use quorate_types::RangeId;
 use quorate_types::planted::{Bug, is_planted};
+use tracing_mutex::parkinglot::Mutex;
 
 use super::Replica;
 

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_proto::internal::{
     SplitStatus, SplitStatusRequest, eventual_request::Request, eventual_response::Response,
 };
@@ -16,6 +15,7 @@ use quorate_types::RangeId;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;

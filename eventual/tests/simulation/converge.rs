@@ -55,7 +55,7 @@ fn work(world: &SharedWorld) -> BackgroundWork {
 
 /// Returns the time to converge after the heal, and the background work done in that time.
 fn run_partition(settings: Settings, wait_for_hints: bool) -> (Duration, BackgroundWork) {
-    let took = Arc::new(parking_lot::Mutex::new(None));
+    let took = Arc::new(tracing_mutex::parkinglot::Mutex::new(None));
     let (took_inside, acknowledged) = (took.clone(), AtomicU64::new(0));
     let outcome = run(5, settings, |world: SharedWorld| async move {
         let ids: Vec<_> = world.all().map(|at| world.id(at)).collect();

@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_eventual::{EventualError, WriteRequest};
 use quorate_seeds::number_from;
 use quorate_types::causal::{Reading, Update, evaluate};
 use quorate_types::planted::Bug;
 use quorate_types::{ClientId, ConflictPolicy, Copies, Effect, RequestId, Timestamp};
 use tokio::task::JoinHandle;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::clients::{read, rung, write_request};
 use crate::run::{assert_bug_detected, run_all};

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::StreamExt;
-use parking_lot::Mutex;
 use quorate_seeds::number_from;
 use quorate_types::Copies;
 use quorate_types::causal::Update;
 use quorate_types::planted::Bug;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::clients::{key, rung, write_request};
 use crate::network::FaultRates;

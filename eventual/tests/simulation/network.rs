@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_eventual::{EventualNode, PeerFailure, Peers, WeakEventualNode};
 use quorate_proto::internal::{EventualRequest, EventualResponse};
 use quorate_storage::disk::sim::SeededRng;
@@ -15,6 +14,7 @@ use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{NodeId, RangeId, Timestamp};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 const EPOCH_MICROSECONDS: u64 = 1_700_000_000_000_000;
 /// Time for a node to detect that another has failed or recovered.

@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_eventual::quorum::Holders;
 use quorate_eventual::{
     EventualDependencies, EventualNode, EventualOptions, NoLogs, Placements, RangePlacement,
@@ -22,6 +21,7 @@ use quorate_storage::log::{LogIdentity, LogOptions, NodeLog};
 use quorate_types::planted::{Bugs, plant_in_thread};
 use quorate_types::{ConflictPolicy, NodeId, RangeId};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::network::{FaultRates, Network};
 use crate::oracle::Oracle;

@@ -7,11 +7,11 @@
 use std::sync::Arc;
 
 use axum::http::StatusCode;
-use parking_lot::Mutex;
 use quorate_cluster::access::view::Requirement;
 use serde_json::json;
 use tokio::time::Instant;
 use tonic::Code;
+use tracing_mutex::parkinglot::Mutex;
 
 use super::{Principal, RequiresPermissions};
 use crate::gateway::Gateway;

@@ -10,8 +10,8 @@ use axum::body::{Body, Bytes, HttpBody, to_bytes};
 use axum::extract::Request;
 use axum::response::Response;
 use http_body::Frame;
-use parking_lot::Mutex;
 use tokio::time::{Sleep, sleep, timeout};
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::request::errors::GatewayError;
 use crate::request::handler::Handler;

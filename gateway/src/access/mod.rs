@@ -25,10 +25,10 @@ use std::sync::Arc;
 
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, HeaderValue};
-use parking_lot::Mutex;
 use quorate_cluster::access::secret;
 use quorate_cluster::access::view::{AccessError, AccessView, Claim, Requirement, User};
 use quorate_tls::{Caller, Certificate};
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;

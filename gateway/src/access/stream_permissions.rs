@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use quorate_cluster::access::view::Requirement;
+use tracing_mutex::parkinglot::Mutex;
 
 /// The permissions of one stream, grouped by the message that required them. Cheap to clone.
 #[derive(Clone, Debug, Default)]

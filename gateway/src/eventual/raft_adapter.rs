@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::RwLock;
 use quorate_cluster::catalog::{CatalogView, RangeView};
 use quorate_cluster::clock_offsets::exceeds_max_offset;
 use quorate_cluster::merges::{next_aligning_move, with_old_dots};
@@ -27,6 +26,7 @@ use quorate_storage::engine::{IndexPage, IndexRequest, RangeTable, ScanRequest};
 use quorate_types::causal::{Dots, KeyState};
 use quorate_types::{Mode, NodeId, RangeId, Revision, Ring, Task, Timestamp};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::RwLock;
 
 use crate::request::request_ids::command_without_id;
 

@@ -15,12 +15,12 @@ use std::time::Duration;
 
 use futures::task::AtomicWaker;
 use futures::{Stream, StreamExt};
-use parking_lot::Mutex;
 use quorate_tls::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tonic::transport::server::TcpIncoming;
+use tracing_mutex::parkinglot::Mutex;
 
 /// A connection that was read from within this time is in use, and is not evicted. Peers send heartbeats more
 /// often than this.

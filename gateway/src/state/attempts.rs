@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_raft::machine::transactions::Attempt;
 use quorate_types::{Revision, Timestamp};
+use tracing_mutex::parkinglot::Mutex;
 
 /// How long a home range keeps a decision after the attempt's deadline. It then makes sure that all
 /// participants have finished, and discards the decision.

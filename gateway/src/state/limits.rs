@@ -10,11 +10,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_cluster::access::view::User;
 use quorate_proto::v1::UserLimits;
 use quorate_types::{Author, Effect};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::request::errors::GatewayError;
 

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
 use argon2::{Algorithm, Argon2, Params, Version};
-use parking_lot::Mutex;
 use quorate_types::stable_hash;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use super::limits::overloaded;
 use crate::request::errors::GatewayError;

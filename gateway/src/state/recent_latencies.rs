@@ -6,8 +6,8 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_proto::v1::{self, pipeline_response::Response};
+use tracing_mutex::parkinglot::Mutex;
 
 /// One in this many requests is sampled.
 const SAMPLE_EVERY: u32 = 8;

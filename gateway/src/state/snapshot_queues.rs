@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 
-use parking_lot::Mutex;
 use quorate_cluster::catalog::RangeView;
 use quorate_types::{RangeId, Revision};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 /// One queue for each set of ranges that reads through this gateway are waiting to pause.
 #[derive(Default)]

@@ -20,7 +20,7 @@ use openraft::storage::{
 use openraft::type_config::alias::{
     AsyncRuntimeOf, EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,
 };
-use parking_lot::Mutex;
+use tracing_mutex::parkinglot::Mutex;
 
 openraft::declare_raft_types!(
     /// Entries are numbers, and have no result. Channels and timers are those that Quorate uses.

@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures::Stream;
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use parking_lot::Mutex;
 use quorate_storage::engine::Position;
 use quorate_storage::log::{Done, GroupLog, LogEntry, LogError};
 use quorate_types::planted::{Bug, is_planted};
 use tokio::sync::oneshot;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::types::{
     self, Consensus, Entry, LogId, Vote, log_id_from_disk, log_id_to_disk, vote_from_disk,

@@ -12,8 +12,8 @@ use std::task::{Context, Poll, Waker};
 use openraft::async_runtime::mpsc::{
     Mpsc, MpscReceiver, MpscSender, MpscWeakSender, SendError, TryRecvError,
 };
-use parking_lot::Mutex;
 use tokio::task::coop::cooperative;
+use tracing_mutex::parkinglot::Mutex;
 
 /// An empty queue frees its buffer if it has more slots than this.
 const RETAINED_SLOTS_MAX: usize = 16;

@@ -17,13 +17,13 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, OptionalSend};
-use parking_lot::Mutex;
 use quorate_cluster::distances::Distances;
 use quorate_cluster::replica_ids::{generation_of, node_of};
 use quorate_cluster::transport::{CallError, Calls, Class};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_types::{NodeId, RangeId};
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::append_batching::{CoalescedAppends, PacedAppends};
 use crate::consensus::congestion::{CommitDemand, Congestion};

@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Time for a rival to become a candidate, excluding network delay.
 const CAMPAIGN_TIME: Duration = Duration::from_millis(20);

@@ -14,10 +14,10 @@ use std::sync::atomic::{AtomicUsize, Ordering as Memory};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_storage::engine::Version;
 use quorate_types::{Author, KeyInterval, Revision};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Default maximum number of events in one range's window.
 pub(crate) const WINDOW_EVENTS_MAX_DEFAULT: usize = 8_192;

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_storage::disk::{Disk, DiskFile, OpenMode};
 use quorate_storage::engine::{EngineError, Export, Position, RangeTable};
+use tracing_mutex::parkinglot::Mutex;
 
 /// Size of the length prefix of each spooled chunk.
 const LENGTH_BYTES: u64 = 4;

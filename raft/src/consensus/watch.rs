@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
-use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
+// Not checked for lock order, which would reject nested borrows.
+use tracing_mutex::parkinglot::raw::{RwLock, RwLockReadGuard};
 
 /// A watch channel whose borrows may be nested.
 pub struct ReentrantWatch;

@@ -8,10 +8,10 @@
 
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_proto::internal::command::Operation;
 use quorate_storage::engine::Engine;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::state_machine::FOLLOWER_MEMORY_PERCENT_MAX;
 

@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_proto::internal::{UniqueCheck, Write};
 use quorate_types::Revision;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use super::{Group, ReadError};
 use crate::machine::transactions::Attempt;

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
 use quorate_proto::internal as wire;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::network::NetworkFactory;
 use crate::consensus::snapshot_delegation::DELEGATE_TIMEOUT;

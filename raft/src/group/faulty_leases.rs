@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use parking_lot::Mutex;
 use quorate_cluster::node_clock::NodeClock;
 use quorate_types::Timestamp;
 use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::group::read_index::Barrier;
 use crate::group::{RangeRaft, ReadError};

@@ -10,13 +10,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use parking_lot::Mutex;
 use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
 use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal as wire;
 use quorate_types::NodeId;
 use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::network::vote_request_from_wire;
 use crate::group::Group;

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_proto::internal::{Command, LeaseRenew, command};
 use quorate_types::LeaseId;
 use quorate_types::limits::KEEP_ALIVES_MAX;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::group::{Group, ProposeError};
 use crate::machine::ApplyOutcome;

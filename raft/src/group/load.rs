@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_proto::internal::command::Operation;
 use quorate_proto::internal::{
     EtcdCommand, Transaction, TransactionOperation, Write, etcd_command, transaction_operation,
 };
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use super::Group;
 

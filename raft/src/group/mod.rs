@@ -34,7 +34,6 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader};
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
-use parking_lot::Mutex;
 use quorate_cluster::distances::Distances;
 use quorate_cluster::node_clock::NodeClock;
 use quorate_cluster::replica_ids::node_of;
@@ -45,6 +44,7 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{LeaseId, NodeId, RangeId, Revision};
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::network::ReplicationState;
 use crate::consensus::pace::Pace;

@@ -8,8 +8,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::types::{CommandBytes, OneshotResponder, ProposalResult};
 use crate::group::RangeRaft;

@@ -19,7 +19,6 @@ use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
-use parking_lot::{Mutex, MutexGuard};
 use quorate_cluster::node_clock::NodeClock;
 use quorate_cluster::replica_ids::{generation_of, node_of};
 use quorate_cluster::transport::{Calls, Class};
@@ -31,6 +30,7 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::{Mutex, MutexGuard};
 
 use crate::consensus::network::ReplicationState;
 use crate::consensus::pace::Pace;

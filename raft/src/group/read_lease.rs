@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use parking_lot::Mutex;
 use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal::{Command, ReadLease, command};
 use quorate_types::{NodeId, Timestamp};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::group::read_index::Barrier;
 use crate::group::{Group, ReadError, ReadPoint};

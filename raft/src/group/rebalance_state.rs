@@ -6,9 +6,9 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_types::NodeId;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::group::Group;
 

@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_proto::internal::Decision;
 use quorate_proto::internal::command::Operation;
 use quorate_types::Revision;
 use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use super::{Group, ProposeError, ReadError, ReadPoint};
 use crate::consensus::state_machine::AppliedState;

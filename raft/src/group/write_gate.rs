@@ -9,11 +9,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_proto::internal::command::Operation;
 use quorate_types::Revision;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::state_machine::AppliedState;
 use crate::group::{Group, ReadError};

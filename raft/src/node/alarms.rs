@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use parking_lot::Mutex;
 use quorate_types::RangeId;
+use tracing_mutex::parkinglot::Mutex;
 
 /// The subject of an alarm. Each subject has at most one message at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

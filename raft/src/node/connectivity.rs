@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use parking_lot::RwLock;
 use quorate_cluster::failure_detector::PeerLiveness;
 use quorate_cluster::version::CONNECTIVITY_VERSION;
 use quorate_proto::internal as wire;
 use quorate_types::NodeId;
+use tracing_mutex::parkinglot::RwLock;
 
 use crate::group::Group;
 use crate::node::{Inner, RaftNode};

@@ -11,7 +11,6 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::replica_ids::{init_cluster_id, replica_id, set_disk};
 use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion, DISKS_VERSION};
@@ -22,6 +21,7 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::node::{Inner, RaftNode, StartError, checksummed_file};
 

@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use parking_lot::Mutex;
 use quorate_cluster::failure_detector::{FailureDetector, PeerLiveness};
 use quorate_cluster::replica_ids::generation_of;
 use quorate_cluster::transport::{Class, PeerHandler, PeerRequest};
@@ -20,6 +19,7 @@ use quorate_storage::engine::RangeTable;
 use quorate_types::{NodeId, RangeId, Timestamp};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::log_conflict::LogConflict;
 use crate::consensus::network::append_result_to_wire;

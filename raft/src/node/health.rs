@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_types::{RangeId, Task};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::group::{Group, backpressure};
 use crate::node::alarms::AlarmSubject;

@@ -36,7 +36,6 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use openraft::{Config, SnapshotPolicy};
-use parking_lot::{Mutex, RwLock};
 use quorate_cluster::catalog::{CATALOG_KEY, CatalogView};
 use quorate_cluster::distances::{Distances, REGION_BYTES_PER_SECOND_DEFAULT};
 use quorate_cluster::environment::{Clock, Randomness};
@@ -53,6 +52,7 @@ use quorate_types::{KeyInterval, NodeId, RangeId, Timestamp};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::{Mutex, RwLock};
 
 use crate::consensus::lease_wait::LeaseWait;
 use crate::consensus::log_store::LogStore;

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use parking_lot::RwLock;
 use quorate_proto::internal::Route;
 use quorate_types::{NodeId, RangeId};
+use tracing_mutex::parkinglot::RwLock;
 
 use crate::node::{Inner, RaftNode};
 

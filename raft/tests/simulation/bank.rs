@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_cluster::environment::Clock;
 use quorate_proto::internal::{
     Command, Transaction, TransactionOperation, Write, command, transaction_operation,
@@ -17,6 +16,7 @@ use quorate_raft::{Group, ProposeError};
 use quorate_storage::engine::{EngineError, ScanRequest, Version};
 use quorate_types::{KeyspaceOptions, Partitioning, Revision, stable_hash};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::simulation::clients::deadline_in;
 use crate::simulation::world::{RECOVERY_TIMEOUT, SharedWorld};

@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_proto::etcd::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use quorate_proto::etcd::etcdserverpb::response_op::Response;
 use quorate_proto::etcd::etcdserverpb::{
@@ -21,6 +20,7 @@ use quorate_raft::machine::ApplyOutcome;
 use quorate_raft::machine::etcd::{EtcdOutcome, Revisions, key_value};
 use quorate_types::planted::Bug;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::simulation::clients::deadline_in;
 use crate::simulation::world::{RECOVERY_TIMEOUT, Settings, SharedWorld, assert_detected, run_all};

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::simulation::clients::deadline_in;
 use crate::simulation::guards::{deliver, put_on_leader, wait_until};

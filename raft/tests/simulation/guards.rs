@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_cluster::transport::DeliveryEvent;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
@@ -16,6 +15,7 @@ use quorate_storage::disk::Disk;
 use quorate_storage::engine::Position;
 use quorate_types::RangeId;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::simulation::clients::{deadline_in, put};
 use crate::simulation::world::{RECOVERY_TIMEOUT, Settings, SharedWorld, dir, node_id, run};

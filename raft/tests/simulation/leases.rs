@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_proto::internal::{Command, LeaseGrant, Write, command::Operation};
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
 use quorate_raft::{Group, ProposeError};
 use quorate_types::LeaseId;
 use quorate_types::planted::{Bug, Bugs};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::simulation::clients::deadline_in;
 use crate::simulation::world::{RECOVERY_TIMEOUT, Settings, SharedWorld, assert_detected, run_all};

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_cluster::transport::DeliveryEvent;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::append_response::Kind;
 use quorate_proto::internal::envelope::Body;
 use quorate_types::NodeId;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::simulation::clients::deadline_in;
 use crate::simulation::guards::{deliver, put_on_leader, vote, wait_until};

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_proto::internal::{CloseRequest, Command, Conditional, Write, command};
 use quorate_proto::v1::{Expect, expect::State};
 use quorate_raft::machine::{Applied, ApplyOutcome};
 use quorate_raft::{CommittedProposal, ProposeError};
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::simulation::clients::{deadline_in, put};
 use crate::simulation::world::SharedWorld;

@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_cluster::catalog::with_keyspace;
 use quorate_cluster::environment::{Clock, SeededRandomness, SimulatedClock};
 use quorate_cluster::transport::SimulatedNetwork;
@@ -22,6 +21,7 @@ use quorate_storage::log::{LogIdentity, LogOptions, NodeLog};
 use quorate_types::planted::{Bug, Bugs, plant_in_thread};
 use quorate_types::{KeyspaceOptions, NodeId, Timestamp};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 const EPOCH: Timestamp = Timestamp(1_700_000_000_000_000);
 /// Maximum simulated time for the cluster to recover once all faults are healed.

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
+// Not checked for lock order: a condition variable needs the plain mutex.
+use tracing_mutex::parkinglot::raw::{Condvar, Mutex};
 
 /// When to run a worker's next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

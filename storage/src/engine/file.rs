@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use parking_lot::{Mutex, MutexGuard};
 use redb::{Database, ReadableDatabase, ReadableTable, Table, WriteTransaction};
+use tracing_mutex::parkinglot::{Mutex, MutexGuard};
 
 use super::EngineOptions;
 use super::delta::RunList;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use parking_lot::RwLock;
 use tokio::sync::watch;
+use tracing_mutex::parkinglot::RwLock;
 
 use super::Position;
 use super::history::Lineage;

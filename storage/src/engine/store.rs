@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
 use quorate_types::query::Index;
 use redb::ReadableTableMetadata;
 use tokio::sync::{Notify, watch};
+use tracing_mutex::parkinglot::{Mutex, RwLock};
 
 use super::delta::Compactor;
 use super::error::EngineError;

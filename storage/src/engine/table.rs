@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use parking_lot::RwLockReadGuard;
+use tracing_mutex::parkinglot::RwLockReadGuard;
 
 use super::error::EngineError;
 use super::export::Export;

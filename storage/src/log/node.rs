@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::RwLock;
 use tokio::sync::watch;
+use tracing_mutex::parkinglot::RwLock;
 
 use super::commit::Committer;
 use super::group::{Group, GroupLog, GroupState};

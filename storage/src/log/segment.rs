@@ -9,7 +9,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use parking_lot::RwLock;
+use tracing_mutex::parkinglot::RwLock;
 
 use super::format::{SECTOR_BYTES, check_identity, decode_segment_header, encode_segment_header};
 use super::{LogError, LogIdentity};

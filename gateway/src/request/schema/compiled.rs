@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use jsonschema::paths::Location;
 use jsonschema::{Keyword, PatternCache, ValidationError, ValidationOptions, Validator};
-use parking_lot::Mutex;
 use quorate_documents::Readings;
 use quorate_types::limits::ERROR_INPUT_MAX_CHARACTERS;
 use serde_json::{Map, Value, json};
+use tracing_mutex::parkinglot::Mutex;
 
 use super::budget::{self, Exceeded};
 use super::instance::{Instance, Metered, Surcharges, memory_bytes};

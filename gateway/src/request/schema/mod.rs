@@ -21,13 +21,13 @@ mod tests;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use quorate_documents::{DocumentError, Form, Node, Readings, parse, text_of};
 use quorate_proto::v1;
 use quorate_types::{Api, KeyspaceOptions, RESERVED_PREFIX, Reason};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
+use tracing_mutex::parkinglot::Mutex;
 
 use self::budget::{Exceeded, Mode};
 use self::compiled::{Compiled, shortened};

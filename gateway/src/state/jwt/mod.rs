@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use parking_lot::{Mutex, RwLock};
 use quorate_cluster::access::secret::hash;
 use quorate_cluster::access::view::AccessError;
 use quorate_types::Timestamp;
 use serde_json::Value;
+use tracing_mutex::parkinglot::{Mutex, RwLock};
 
 pub use self::keys::{JwtKeys, JwtKeysError};
 

@@ -7,11 +7,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use quorate_raft::{Event, EventFilter, EventPosition, Group};
 use quorate_storage::engine::{EngineError, KeyWrite};
 use quorate_types::{KeyInterval, RangeId, Revision};
 use tokio::sync::Semaphore;
+use tracing_mutex::parkinglot::Mutex;
 
 use super::earliest::EarliestEvents;
 use crate::request::errors::GatewayError;

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use quorate_types::Effect;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::request::errors::GatewayError;
 use crate::state::watch::catch_up::CatchUp;

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_cluster::catalog::{CatalogView, KeyspaceView};
 use quorate_cluster::colocation::nearest_split_key;
 use quorate_cluster::splits::with_split;
@@ -18,6 +17,7 @@ use quorate_proto::internal as wire;
 use quorate_storage::engine::SplitPoint;
 use quorate_types::RangeId;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::group::Group;
 use crate::node::Inner;

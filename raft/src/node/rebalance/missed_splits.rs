@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::EntryPayload;
-use parking_lot::Mutex;
 use quorate_cluster::version::SKIPPED_SPLITS_VERSION;
 use quorate_proto::internal::command::Operation;
 use quorate_storage::log::LogId;
 use quorate_types::{RangeId, boxed_future, chain};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::types::decode_entry;
 use crate::group::Group;

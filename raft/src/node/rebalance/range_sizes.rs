@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_storage::engine::{RangeTable, SplitPoint};
 use quorate_types::Mode;
 use quorate_types::key::key_of_record;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::group::Group;
 use crate::group::rebalance_state::Size;

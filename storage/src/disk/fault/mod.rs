@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use tracing_mutex::parkinglot::Mutex;
 
 use self::control::FaultControl;
 use self::write_buffer::WriteBuffer;

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use tracing_mutex::parkinglot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use self::content::{Content, Dir, SECTOR_BYTES};
 use super::worker::{spawn_task, spawn_thread};

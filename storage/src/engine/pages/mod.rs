@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use tracing_mutex::parkinglot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::error::{EngineError, FileDamage};
 use crate::disk::{Disk, DiskFile, DiskMutex, OpenMode, run_blocking};
