@@ -2,7 +2,6 @@
 //! None of this is persisted: a new leader recovers the progress from the catalog and the log.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
@@ -40,6 +39,10 @@ impl MoveState {
 const NOTICE_DELAY: Duration = Duration::from_millis(300);
 /// Maximum time to wait for all nodes to learn of a split.
 const NOTICE_MAX: Duration = Duration::from_secs(3);
+/// How long the catalog keeps a parent for a healthy follower that has not reached its end.
+const FOLLOWER_WAIT_MAX: Duration = Duration::from_secs(120);
+/// How long the wait continues if that follower becomes unhealthy, as an overloaded node briefly does.
+const FOLLOWER_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// A replica's state for ending its range, or for starting it as a successor.
 #[derive(Default)]
@@ -50,8 +53,8 @@ pub(crate) struct SplitState {
     pub(crate) is_draining: AtomicBool,
     /// The rounds left for the task that prefetches for the final flush, or 0 if none is running.
     pub(crate) prefetch_rounds: AtomicUsize,
-    /// When this replica, as a successor's leader, began to wait for followers to open theirs.
-    pub(crate) awaiting_followers_since: OnceLock<Instant>,
+    /// When this replica, as a successor's leader, first and last saw a healthy follower without the successor.
+    follower_lagged: Mutex<Option<(Instant, Instant)>>,
 }
 
 #[derive(Clone, Copy)]
@@ -62,6 +65,18 @@ struct Notice {
 }
 
 impl SplitState {
+    /// Whether to keep waiting for the followers that lack this successor, given whether any of them is healthy.
+    pub(crate) fn should_await_followers(&self, is_any_healthy: bool) -> bool {
+        let mut lagged = self.follower_lagged.lock();
+        let now = Instant::now();
+        if is_any_healthy {
+            *lagged = Some((lagged.map_or(now, |(first, _)| first), now));
+        }
+        lagged.is_some_and(|(first, last)| {
+            now - first < FOLLOWER_WAIT_MAX && now - last < FOLLOWER_GRACE_PERIOD
+        })
+    }
+
     /// Whether the other nodes have had time to learn of the end. `all_know` reports whether all reachable
     /// nodes have the given catalog epoch.
     pub(crate) fn is_due(&self, epoch: u64, all_know: impl Fn(u64) -> bool) -> bool {

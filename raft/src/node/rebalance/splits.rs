@@ -36,8 +36,6 @@ const SUCCESSOR_CREATION_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Polling interval while waiting for a successor.
 const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const CAMPAIGN_MAX: Duration = Duration::from_secs(2);
-/// How long the catalog keeps a parent for a healthy follower that has not reached its end.
-const FOLLOWER_WAIT_MAX: Duration = Duration::from_secs(120);
 
 impl RaftNode {
     /// Records another node's report that a range has ended. Its successors serve its keys from now on, if
@@ -226,14 +224,13 @@ impl Inner {
     /// Whether a healthy follower may still be applying the log of `successor`'s parent. If the catalog dropped
     /// the parent now, that follower would delete its data and need a snapshot. The successor serves meanwhile.
     fn awaits_follower(&self, successor: &Group, view: &CatalogView) -> bool {
-        let since = &successor.split_state.awaiting_followers_since;
-        let is_applying = |node: NodeId| {
-            node != self.node && self.is_healthy(node) && !successor.replication.has_responded(node)
-        };
+        let mut missing: Vec<NodeId> = successor.raft.voter_ids().map(node_of).collect();
+        missing.retain(|node| *node != self.node && !successor.replication.has_responded(*node));
+        let is_any_healthy = missing.iter().any(|node| self.is_healthy(*node));
         // In earlier versions, a follower that cannot reach the end itself waits for the parent to be dropped.
         view.cluster_version() >= SKIPPED_SPLITS_VERSION
-            && since.get_or_init(Instant::now).elapsed() < FOLLOWER_WAIT_MAX
-            && successor.raft.voter_ids().map(node_of).any(is_applying)
+            && !missing.is_empty()
+            && successor.split_state.should_await_followers(is_any_healthy)
     }
 
     /// Proposes the range's end, once the other nodes expect it and the membership is stable.

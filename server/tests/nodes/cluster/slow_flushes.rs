@@ -92,8 +92,12 @@ fn a_follower_that_is_down_does_not_count_as_flushed() {
 }
 
 /// Pauses a follower's apply task, starts a split, and checks that both halves serve without the follower.
-/// Returns the follower's replica of the parent.
-async fn split_during_pause(world: &TestCluster, mode: &str, pause: Duration) -> Arc<Group> {
+/// Returns the follower and its replica of the parent.
+async fn split_during_pause(
+    world: &TestCluster,
+    mode: &str,
+    pause: Duration,
+) -> (usize, Arc<Group>) {
     let (leader, [slow, _]) = create(world, mode).await;
     let parent = ranges(world, leader)[0];
     let replica = world.nodes[slow].group(parent).unwrap();
@@ -113,7 +117,7 @@ async fn split_during_pause(world: &TestCluster, mode: &str, pause: Duration) ->
         assert_eq!(world.value(slow, KEYSPACE, key).await.unwrap(), "after");
     }
     assert!(started.elapsed() < SLOW_SYNC, "{:?}", started.elapsed());
-    replica
+    (slow, replica)
 }
 
 #[test]
@@ -121,7 +125,11 @@ fn a_slow_follower_keeps_its_data_through_a_split() {
     for mode in ["strong", "mixed"] {
         with_cluster(3, async |world| {
             let pause = Duration::from_secs(15);
-            let replica = split_during_pause(&world, mode, pause).await;
+            let (slow, replica) = split_during_pause(&world, mode, pause).await;
+            sleep(Duration::from_secs(1)).await;
+            world.isolate(slow);
+            sleep(Duration::from_secs(2)).await;
+            world.network.heal();
             sleep(SLOW_SYNC).await;
             assert!(
                 replica.table().get(b"any").is_ok(),
