@@ -82,14 +82,43 @@ def many_ranges(server: str, settings: Settings) -> Figures:
                 # Twice the requests form larger batches, as a better batching policy would.
                 loads[f"{partitioning}, doubled"] = replace(load, depth=2 * load.depth)
             for name, one in loads.items():
-                before = _replication_counts(cluster)
-                result = one.run(cluster)
-                sent = _replication_counts(cluster) - before
-                figures[name] = result.per_second
-                figures["errors"] += result.errors
-                if sent[APPENDS_SENT]:
-                    figures[f"{name}, batch"] = sent[ENTRIES_SENT] / sent[APPENDS_SENT]
+                _record_puts(figures, name, one, cluster)
     return figures
+
+
+@contextmanager
+def sixteen_ranges(server: str, settings: Settings) -> Iterator[Callable[[], Figures]]:
+    """Starts a cluster with one range and one with 16, and yields a turn of short loads on both."""
+    load = Load(settings.seconds / 2, keyspace="ranges")
+    with settings.cluster(server) as single, settings.cluster(server) as hashed:
+        for cluster, partitioning in [(single, "ordered"), (hashed, "hash(16)")]:
+            cluster.create("ranges", "--partitioning", partitioning, "--split", "by-hand")
+            load.run(cluster)
+        loads = [
+            ("hash(16)", load, hashed),
+            ("ordered", load, single),
+            ("hash(16), doubled", replace(load, depth=2 * load.depth), hashed),
+        ]
+
+        def turn() -> Figures:
+            figures = {"errors": 0.0}
+            for name, one, cluster in loads:
+                _record_puts(figures, name, one, cluster)
+            loads.reverse()
+            return figures
+
+        yield turn
+
+
+def _record_puts(figures: Figures, name: str, load: Load, cluster: Cluster) -> None:
+    """Runs a load, and adds its rate, its errors and its puts per AppendEntries request to `figures`."""
+    before = _replication_counts(cluster)
+    result = load.run(cluster)
+    sent = _replication_counts(cluster) - before
+    figures[name] = result.per_second
+    figures["errors"] += result.errors
+    if sent[APPENDS_SENT]:
+        figures[f"{name}, batch"] = sent[ENTRIES_SENT] / sent[APPENDS_SENT]
 
 
 def _replication_counts(cluster: Cluster) -> Counter[str]:
