@@ -1,4 +1,4 @@
-//! Chooses key numbers, uniformly or with the skew of YCSB's scrambled Zipfian distribution.
+//! Chooses key numbers: uniformly, with the skew of YCSB's scrambled Zipfian distribution, or fixed per slot.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,13 +17,16 @@ pub enum Distribution {
     Uniform,
     /// A few keys, spread over the whole key interval, get most requests.
     Zipfian,
+    /// Each slot, which has one request in flight, always uses the same keys.
+    Fixed,
 }
 
 impl Distribution {
-    /// Returns a key number below `keys`, which must be at least 1.
-    pub(crate) fn sample(self, keys: u64, random: &mut SeededRng) -> u64 {
+    /// Returns a key number below `keys`, which must be at least 1. Only [`Self::Fixed`] uses `fixed`.
+    pub(crate) fn sample(self, keys: u64, fixed: u64, random: &mut SeededRng) -> u64 {
         match self {
             Self::Uniform => random.below(keys),
+            Self::Fixed => fixed % keys,
             Self::Zipfian => {
                 (u128::from(zipfian_rank(keys, random)) * SCRAMBLE_PRIME % u128::from(keys)) as u64
             }
@@ -55,7 +58,8 @@ impl FromStr for Distribution {
         match text {
             "uniform" => Ok(Self::Uniform),
             "zipfian" => Ok(Self::Zipfian),
-            _ => Err("expected uniform or zipfian"),
+            "fixed" => Ok(Self::Fixed),
+            _ => Err("expected uniform, zipfian or fixed"),
         }
     }
 }
@@ -65,6 +69,7 @@ impl fmt::Display for Distribution {
         f.write_str(match self {
             Self::Uniform => "uniform",
             Self::Zipfian => "zipfian",
+            Self::Fixed => "fixed",
         })
     }
 }
@@ -79,7 +84,7 @@ mod tests {
         for keys in [1, 2, 64, 100] {
             let (mut counts, mut random) = (vec![0_u32; keys], SeededRng::new(5));
             for _ in 0..SAMPLES {
-                counts[Distribution::Zipfian.sample(keys as u64, &mut random) as usize] += 1;
+                counts[Distribution::Zipfian.sample(keys as u64, 0, &mut random) as usize] += 1;
             }
             counts.sort_unstable();
             let weights = (1..=keys).map(|rank| (rank as f64).powf(-0.99));
@@ -96,7 +101,7 @@ mod tests {
     fn hot_keys_are_spread_over_the_interval() {
         for keys in [10_000, 100_000, 1_000_000_000_000] {
             let mut random = SeededRng::new(5);
-            let numbers = (0..1000).map(|_| Distribution::Zipfian.sample(keys, &mut random));
+            let numbers = (0..1000).map(|_| Distribution::Zipfian.sample(keys, 0, &mut random));
             let lower = numbers.filter(|number| *number < keys / 2).count();
             assert!((300..700).contains(&lower), "{keys} keys: {lower}");
         }

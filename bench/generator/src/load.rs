@@ -168,8 +168,9 @@ async fn run_client<C: Connection>(
             .interval
             .map(|interval| window.from + interval.mul_f64(slot as f64 / slots as f64));
         // One mixing step decorrelates adjacent seeds.
-        let random = SeededRng::new(SeededRng::new(seed.wrapping_add(slot as u64)).next_u64());
-        run_slot(connection, generator, window, due, random, &recorder)
+        let mut random = SeededRng::new(SeededRng::new(seed.wrapping_add(slot as u64)).next_u64());
+        let next_operation = move || generator.operation(slot as u64, &mut random);
+        run_slot(connection, next_operation, window, due, &recorder)
     });
     join_all(running).await;
     recorder.into_inner()
@@ -177,10 +178,9 @@ async fn run_client<C: Connection>(
 
 async fn run_slot<C: Connection>(
     connection: &C,
-    generator: &RequestGenerator,
+    mut next_operation: impl FnMut() -> Operation,
     window: Window,
     mut due: Option<Instant>,
-    mut random: SeededRng,
     recorder: &Mutex<Recorder>,
 ) {
     loop {
@@ -194,7 +194,7 @@ async fn run_slot<C: Connection>(
         if started >= window.until {
             return;
         }
-        let result = connection.perform(generator.operation(&mut random)).await;
+        let result = connection.perform(next_operation()).await;
         let failed = result.is_err();
         if started >= window.measured_from {
             let mut recorder = recorder.lock();

@@ -122,8 +122,8 @@ impl RequestGenerator {
         }
     }
 
-    fn key(&self, random: &mut SeededRng) -> Bytes {
-        key(self.distribution.sample(self.keys, random))
+    fn key(&self, fixed: u64, random: &mut SeededRng) -> Bytes {
+        key(self.distribution.sample(self.keys, fixed, random))
     }
 
     pub(super) fn value(&self, random: &mut SeededRng) -> Bytes {
@@ -131,8 +131,9 @@ impl RequestGenerator {
         self.pool.slice(start..start + self.value_bytes)
     }
 
-    pub(super) fn operation(&self, random: &mut SeededRng) -> Operation {
-        let key = self.key(random);
+    /// The next request of the slot with this number.
+    pub(super) fn operation(&self, slot: u64, random: &mut SeededRng) -> Operation {
+        let key = self.key(slot, random);
         let get = match self.workload {
             Workload::Put => false,
             Workload::Get => true,
@@ -144,9 +145,10 @@ impl RequestGenerator {
                 };
             }
             Workload::Txn(keys) => {
-                let mut put = || (self.key(random), self.value(random));
+                let count = u64::from(keys);
+                let put = |at| (self.key(slot * count + at, random), self.value(random));
                 return Operation::Txn {
-                    puts: (0..keys).map(|_| put()).collect(),
+                    puts: (0..count).map(put).collect(),
                 };
             }
         };
@@ -198,7 +200,7 @@ mod tests {
         let generator = RequestGenerator::new(Workload::Mixed(0.9), 10, 16, 0);
         let mut random = SeededRng::new(7);
         let operations: Vec<Operation> = (0..10_000)
-            .map(|_| generator.operation(&mut random))
+            .map(|_| generator.operation(0, &mut random))
             .collect();
         let gets = operations
             .iter()
@@ -218,13 +220,31 @@ mod tests {
     }
 
     #[test]
+    fn a_slot_repeats_its_fixed_keys() {
+        let mut random = SeededRng::new(1);
+        let mut keys = |workload, slot| {
+            let generator = RequestGenerator::new(workload, 10, 8, 0);
+            let generator = generator.with_distribution(Distribution::Fixed);
+            match generator.operation(slot, &mut random) {
+                Operation::Put { key, .. } => vec![key],
+                Operation::Txn { puts } => puts.into_iter().map(|(key, _)| key).collect(),
+                other => panic!("{other:?}"),
+            }
+        };
+        for slot in [3, 3, 13] {
+            assert_eq!(keys(Workload::Put, slot), [key(3)]);
+            assert_eq!(keys(Workload::Txn(2), slot), [key(6), key(7)]);
+        }
+    }
+
+    #[test]
     fn same_seed_generates_same_requests() {
         let generator = RequestGenerator::new(Workload::Put, 1000, 8, 0);
         let (mut one, mut other) = (SeededRng::new(3), SeededRng::new(3));
         for _ in 0..100 {
             assert_eq!(
-                generator.operation(&mut one),
-                generator.operation(&mut other)
+                generator.operation(0, &mut one),
+                generator.operation(0, &mut other)
             );
         }
     }

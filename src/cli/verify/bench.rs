@@ -41,7 +41,7 @@ pub(in crate::cli) struct BenchArgs {
     /// Number of distinct keys
     #[arg(long, value_name = "K", default_value = "10000", value_parser = clap::value_parser!(u64).range(1..=KEYS_MAX))]
     keys: u64,
-    /// Key popularity: uniform, or zipfian as in YCSB
+    /// Key popularity: uniform, zipfian as in YCSB, or fixed for each request in flight
     #[arg(long, value_name = "NAME", default_value = "uniform")]
     distribution: Distribution,
     /// Rows per scan
