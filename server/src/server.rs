@@ -228,12 +228,7 @@ fn is_corruption(error: &(dyn Error + 'static)) -> bool {
         .downcast_ref::<io::Error>()
         .and_then(io::Error::get_ref);
     log.is_some_and(|log| matches!(log, LogError::Corrupt { .. }))
-        || engine.is_some_and(|engine| {
-            matches!(
-                engine,
-                EngineError::CorruptFile { .. } | EngineError::Corrupt { .. }
-            )
-        })
+        || engine.is_some_and(EngineError::is_corruption)
         || wrapped.is_some_and(|wrapped| is_corruption(wrapped))
         || error.source().is_some_and(is_corruption)
 }

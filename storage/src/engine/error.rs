@@ -124,6 +124,11 @@ pub enum EngineError {
 }
 
 impl EngineError {
+    /// Whether a stored record or file is damaged.
+    pub fn is_corruption(&self) -> bool {
+        matches!(self, Self::Corrupt { .. } | Self::CorruptFile { .. })
+    }
+
     /// Whether the error is fatal, so that the engine can no longer write.
     pub fn is_fatal(&self) -> bool {
         match self {

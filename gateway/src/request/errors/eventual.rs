@@ -3,7 +3,6 @@
 //! The parent module builds the two wire formats from these.
 
 use quorate_eventual::EventualError;
-use quorate_storage::engine::EngineError;
 use quorate_types::Reason;
 use quorate_types::causal::WriteError;
 use tonic::Code;
@@ -37,13 +36,8 @@ pub(crate) fn eventual_code_and_reason(error: &EventualError) -> (Code, Reason) 
         EventualError::Corrupt(_) | EventualError::CorruptRow(_) => {
             (Code::DataLoss, Reason::DataLoss)
         }
-        EventualError::Engine(error) => match error.as_ref() {
-            EngineError::Corrupt { .. } | EngineError::CorruptFile { .. } => {
-                (Code::DataLoss, Reason::DataLoss)
-            }
-            _ => (Code::Internal, Reason::Internal),
-        },
-        EventualError::Peer(_) | EventualError::Log(_) => (Code::Internal, Reason::Internal),
+        EventualError::Engine(error) if error.is_corruption() => (Code::DataLoss, Reason::DataLoss),
+        EventualError::Engine(_) | EventualError::Peer(_) | EventualError::Log(_) => (Code::Internal, Reason::Internal),
     }
 }
 

@@ -43,7 +43,7 @@ pub fn from_engine_error(error: EngineError) -> GatewayError {
             at: Revision(asked),
             floor: Revision(floor),
         },
-        EngineError::Corrupt { .. } | EngineError::CorruptFile { .. } => GatewayError::DataLoss {
+        _ if error.is_corruption() => GatewayError::DataLoss {
             what: error.to_string(),
         },
         // The range was on this node when the request began.
