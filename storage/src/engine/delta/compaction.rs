@@ -20,7 +20,7 @@ use crate::engine::file::EngineFile;
 /// A step moves this many times the rows of a garbage collection step. Steps are large because
 /// each one rewrites a few pages of many runs.
 const STEP_ROWS_FACTOR: usize = 8;
-/// A step that has moved this many keys ends early if more urgent work waits for the file, or if
+/// A step that has moved this many keys ends early if another writer waits for the file, or if
 /// redb's write buffer is full.
 const INTERRUPTED_STEP_KEYS_MIN: usize = 1024;
 /// The number of keys between two such checks.
@@ -118,30 +118,48 @@ impl Compactor {
 
     /// Accounts for the runs that were added or emptied since the last step.
     fn schedule(&mut self, rows: &RowSnapshot, options: &EngineOptions) -> Result<(), EngineError> {
-        if rows.runs().is_empty() {
+        let runs = rows.runs();
+        if runs.is_empty() {
             *self = Self::default();
-        } else if rows.runs().created() != self.runs_created {
-            self.runs_created = rows.runs().created();
+            return Ok(());
+        }
+        let deltas = options.deltas.scaled_to(rows)?;
+        if runs.created() != self.runs_created {
+            let added = debt_for_new_runs(rows, self.runs_created, &deltas)?;
+            self.debt_rows = (self.debt_rows + added).min(debt_max(rows)?);
+            self.runs_created = runs.created();
             self.idle_at = Some(Instant::now() + options.flush_interval * IDLE_FLUSH_INTERVALS);
-            self.debt_rows = debt_for_new_run(rows, &options.deltas.scaled_to(rows)?)?;
+        } else if runs.len() >= deltas.runs_max() && !self.is_behind() {
+            // Flushes now write in place. They add no runs, and are too slow for the file to become idle.
+            self.debt_rows = debt_max(rows)?;
         }
         Ok(())
     }
 }
 
-/// The number of rows to move after a flush has added a run.
-fn debt_for_new_run(rows: &RowSnapshot, options: &DeltaOptions) -> Result<u64, EngineError> {
-    let delta_rows = rows.delta_rows()?;
+/// Flushes wait for the debt, so it is limited to two average runs at their original size.
+fn debt_max(rows: &RowSnapshot) -> Result<u64, EngineError> {
+    Ok(4 * rows.delta_rows()? / rows.runs().len() as u64)
+}
+
+/// The number of rows to move for the runs that are numbered `first_new` or higher.
+fn debt_for_new_runs(
+    rows: &RowSnapshot,
+    first_new: u64,
+    options: &DeltaOptions,
+) -> Result<u64, EngineError> {
+    let (runs, delta_rows) = (rows.runs(), rows.delta_rows()?);
+    // With skewed keys or many small runs, a pass can take more runs than planned.
+    if runs.len() > options.runs_per_pass.midpoint(options.runs_max()) {
+        return debt_max(rows);
+    }
     // The average run is half compacted, so one pass moves twice the rows that the runs hold.
-    let steady = 2 * delta_rows / options.runs_per_pass.max(1) as u64;
+    let per_run = 2 * delta_rows / options.runs_per_pass.max(1) as u64;
+    // The small runs of a split must not each cost as much as a full one.
+    let mean_rows = runs.written_rows(0) / runs.len() as u64;
+    let steady = per_run.saturating_mul(runs.written_rows(first_new)) / mean_rows;
     // A moved row may also add to `current`, so half of the excess is a stable correction.
     let rows_max = rows.current.len()?.saturating_mul(options.rows_percent_max) / 100;
     let excess = delta_rows.saturating_sub(rows_max) / 2;
-    // Flushes wait for the debt, so limit it to two average runs at their original size.
-    let limit = 4 * delta_rows / rows.runs().len() as u64;
-    // With skewed keys, a pass can take more runs than planned.
-    if rows.runs().len() > options.runs_per_pass.midpoint(options.runs_max()) {
-        return Ok(limit);
-    }
-    Ok(steady.max(excess).min(limit))
+    Ok(steady.max(excess))
 }

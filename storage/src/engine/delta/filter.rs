@@ -50,6 +50,11 @@ impl BloomFilter {
         })
     }
 
+    /// The number of keys that the filter was sized for, rounded up to whole blocks.
+    pub(super) fn capacity(&self) -> usize {
+        self.blocks.len() * KEYS_PER_BLOCK
+    }
+
     pub(super) fn as_bytes(&self) -> &[u8] {
         self.blocks.as_flattened()
     }

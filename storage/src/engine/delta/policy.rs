@@ -42,7 +42,7 @@ pub struct DeltaOptions {
     /// its own size.
     pub amplification_min: usize,
     /// Compaction passes over all keys once for this many new runs, or up to three times as many
-    /// in a file with millions of rows. A file has at most a quarter more runs than that.
+    /// in a file with millions of rows. A file has at most 1.5 times that many runs.
     pub runs_per_pass: usize,
     /// Compaction speeds up while the runs have more rows than this percentage of the compacted rows.
     pub rows_percent_max: u64,
@@ -72,7 +72,7 @@ impl DeltaOptions {
 
     /// At this number of runs in a small file, flushes write in place.
     pub fn runs_max(&self) -> usize {
-        self.runs_per_pass + self.runs_per_pass / 4
+        self.runs_per_pass + self.runs_per_pass / 2
     }
 }
 

@@ -137,6 +137,12 @@ impl RunList {
         self.next_number
     }
 
+    /// The approximate number of rows that were written to the remaining runs, from run number `first` on.
+    pub(super) fn written_rows(&self, first: u64) -> u64 {
+        let runs = self.iter().take_while(|run| run.number >= first);
+        runs.map(|run| run.filter.capacity() as u64).sum()
+    }
+
     /// The runs, newest first.
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &DeltaRun> {
         self.newest_first.iter().map(Arc::as_ref)
