@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 
 from report import measurements, ycsb
@@ -32,15 +32,6 @@ def _both(measure: Standalone) -> dict[str, Measurement]:
     return dict.fromkeys((CURRENT, BASELINE), _standalone(measure))
 
 
-SIXTEEN_RANGE_ROWS = [
-    Row("puts/s, one range", "ordered"),
-    Row("puts/s, `hash(16)`", "hash(16)"),
-    Row("… relative to one range", "hash(16)", per="ordered", at_least=0.85),
-    Row("… puts per AppendEntries request", "hash(16), batch"),
-    Row("… with 512 in flight, relative to one range with 256", "hash(16), doubled", per="ordered"),
-    Row("… with 512 in flight, puts per AppendEntries request", "hash(16), doubled, batch"),
-]
-
 GROUPS = {
     "eventual": Group(
         _both(measurements.eventual_puts),
@@ -61,16 +52,19 @@ GROUPS = {
     "ranges": Group(
         _both(measurements.many_ranges),
         [
-            *SIXTEEN_RANGE_ROWS,
+            Row("puts/s, one range", "ordered"),
+            Row("puts/s, `hash(16)`", "hash(16)"),
+            Row("… relative to one range", "hash(16)", per="ordered", at_least=0.85),
+            Row("… puts per AppendEntries request", "hash(16), batch"),
+            Row(
+                "… with fixed keys, relative to one range with random keys", "hash(16), fixed", per="ordered"
+            ),
+            Row("… with fixed keys, puts per AppendEntries request", "hash(16), fixed, batch"),
+            Row("… with 512 in flight, relative to one range with 256", "hash(16), doubled", per="ordered"),
             Row("puts/s, `hash(256)`", "hash(256)"),
             Row("… relative to one range", "hash(256)", per="ordered", at_least=0.4),
             Row("… with 512 in flight, relative to one range with 256", "hash(256), doubled", per="ordered"),
         ],
-    ),
-    "ranges-paired": Group(
-        dict.fromkeys((CURRENT, BASELINE), measurements.sixteen_ranges),
-        [replace(row, title=f"{row.title} (paired)") for row in SIXTEEN_RANGE_ROWS],
-        turns=4,
     ),
     "writes": Group(
         _both(measurements.write_amplification),

@@ -30,6 +30,15 @@ JOIN_RANGES = 16
 JOINED_SHARE = 0.8
 # The batches that `put_floor` replicates at a time. It is slower with two or eight.
 FLOOR_WINDOW = 1
+# Partitioning and variant. The loads whose ratio is closest to its goal are adjacent.
+RANGE_LOADS = (
+    "hash(16), doubled",
+    "hash(16)",
+    "ordered",
+    "hash(16), fixed",
+    "hash(256)",
+    "hash(256), doubled",
+)
 APPENDS_SENT = "quorate_raft_appends_sent_total"
 ENTRIES_SENT = "quorate_raft_entries_sent_total"
 
@@ -70,44 +79,23 @@ def _replicas(cluster: Cluster, keyspace: str) -> list[dict[str, Any]]:
 
 def many_ranges(server: str, settings: Settings) -> Figures:
     """Measures linearizable puts over 1, 16 and 256 ranges."""
+    load = Load(settings.seconds, keyspace="ranges")
+    variants = {
+        "": load,
+        # The requests that one commit completes return to the same range together: ideal batching.
+        "fixed": replace(load, options=("--distribution", "fixed")),
+        "doubled": replace(load, depth=2 * load.depth),
+    }
     figures = {"errors": 0.0}
-    for partitioning in ("ordered", "hash(16)", "hash(256)"):
+    for name in RANGE_LOADS:
+        partitioning, _, variant = name.partition(", ")
+        # The flush of one load must not slow down the next.
         with settings.cluster(server) as cluster:
             cluster.create("ranges", "--partitioning", partitioning, "--split", "by-hand")
             # Let the new ranges settle after their elections.
             time.sleep(settings.seconds / 2)
-            load = Load(settings.seconds, keyspace="ranges")
-            loads = {partitioning: load}
-            if partitioning != "ordered":
-                # Twice the requests form larger batches, as a better batching policy would.
-                loads[f"{partitioning}, doubled"] = replace(load, depth=2 * load.depth)
-            for name, one in loads.items():
-                _record_puts(figures, name, one, cluster)
+            _record_puts(figures, name, variants[variant], cluster)
     return figures
-
-
-@contextmanager
-def sixteen_ranges(server: str, settings: Settings) -> Iterator[Callable[[], Figures]]:
-    """Starts a cluster with one range and one with 16, and yields a turn of short loads on both."""
-    load = Load(settings.seconds / 2, keyspace="ranges")
-    with settings.cluster(server) as single, settings.cluster(server) as hashed:
-        for cluster, partitioning in [(single, "ordered"), (hashed, "hash(16)")]:
-            cluster.create("ranges", "--partitioning", partitioning, "--split", "by-hand")
-            load.run(cluster)
-        loads = [
-            ("hash(16)", load, hashed),
-            ("ordered", load, single),
-            ("hash(16), doubled", replace(load, depth=2 * load.depth), hashed),
-        ]
-
-        def turn() -> Figures:
-            figures = {"errors": 0.0}
-            for name, one, cluster in loads:
-                _record_puts(figures, name, one, cluster)
-            loads.reverse()
-            return figures
-
-        yield turn
 
 
 def _record_puts(figures: Figures, name: str, load: Load, cluster: Cluster) -> None:
