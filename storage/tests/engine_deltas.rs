@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use crate::engine_kit::{Model, RANGE, TestEngine, interval, options};
 use quorate_seeds::seeds;
-use quorate_storage::disk::SimDisk;
 use quorate_storage::disk::sim::SeededRng;
+use quorate_storage::disk::{RealDisk, SimDisk};
 use quorate_storage::engine::{
     Change, DeltaOptions, Engine, EngineError, EngineOptions, Position, RangeTable, ScanRequest,
     Successor, Version,
@@ -109,7 +109,7 @@ async fn power_failures_during_flushes_and_compactions_lose_nothing() {
 }
 
 /// An engine that keeps many runs, with all keys written once.
-async fn with_slow_compaction(cleaned_runs_max: usize) -> (TestEngine, Model) {
+async fn with_slow_compaction(disk: &SimDisk, cleaned_runs_max: usize) -> (TestEngine, Model) {
     let options = EngineOptions {
         deltas: DeltaOptions {
             runs_per_pass: 40,
@@ -119,7 +119,7 @@ async fn with_slow_compaction(cleaned_runs_max: usize) -> (TestEngine, Model) {
         collect_records_max: 8,
         ..large_steps()
     };
-    let (opened, mut model) = (TestEngine::new(&SimDisk::new(), options), Model::default());
+    let (opened, mut model) = (TestEngine::new(disk, options), Model::default());
     for key in 0..KEYS {
         let change = model.put(key, vec![7; 200].into());
         opened.table.apply(model.position, vec![change]);
@@ -131,7 +131,7 @@ async fn with_slow_compaction(cleaned_runs_max: usize) -> (TestEngine, Model) {
 #[tokio::test(start_paused = true)]
 async fn copied_rows_that_await_removal_never_hide_a_write() {
     for seed in seeds(2) {
-        let (opened, mut model) = with_slow_compaction(2).await;
+        let (opened, mut model) = with_slow_compaction(&SimDisk::new(), 2).await;
         let mut rng = SeededRng::new(seed);
         for _ in 0..50 {
             write(&opened.table, &mut model, &mut rng, 150);
@@ -144,18 +144,48 @@ async fn copied_rows_that_await_removal_never_hide_a_write() {
     }
 }
 
+/// Returns the bytes that these flushes and their compactions wrote.
+async fn flush_random_puts(opened: &TestEngine, model: &mut Model, flushes: u64, rows: u64) -> u64 {
+    let mut rng = SeededRng::new(model.revision);
+    let before = opened.engine.stats().written_bytes;
+    for _ in 0..flushes {
+        for _ in 0..rows {
+            let change = model.put(rng.below(KEYS), vec![7; 200].into());
+            opened.table.apply(model.position, vec![change]);
+        }
+        opened.table.flush_all(vec![]).await.unwrap();
+    }
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    opened.engine.stats().written_bytes - before
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_small_run_causes_less_compaction_than_a_large_one() {
+    let (opened, mut model) = with_slow_compaction(&SimDisk::new(), 2).await;
+    flush_random_puts(&opened, &mut model, 15, 300).await;
+    let large = flush_random_puts(&opened, &mut model, 4, 300).await;
+    let small = flush_random_puts(&opened, &mut model, 4, 10).await;
+    assert!(small * 20 < large, "{small} of {large}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_file_at_the_limit_of_runs_keeps_compacting() {
+    let disk = SimDisk::new();
+    let (opened, mut model) = with_slow_compaction(&disk, 2).await;
+    flush_random_puts(&opened, &mut model, 30, 50).await;
+    let runs_max = large_steps().deltas.runs_max();
+    assert!(opened.engine.stats().delta_runs > runs_max);
+    let opened = TestEngine::new(&disk.power_cut(1), large_steps());
+    flush_random_puts(&opened, &mut model, 3, 50).await;
+    assert!(opened.engine.stats().delta_runs < runs_max);
+    assert_matches(&opened.table, &model);
+}
+
 #[tokio::test(start_paused = true)]
 async fn cleaning_few_runs_per_step_writes_fewer_bytes() {
     let written_bytes = async |cleaned_runs_max| {
-        let (opened, mut model) = with_slow_compaction(cleaned_runs_max).await;
-        let mut rng = SeededRng::new(1);
-        for _ in 0..60 {
-            for _ in 0..150 {
-                let change = model.put(rng.below(KEYS), vec![7; 200].into());
-                opened.table.apply(model.position, vec![change]);
-            }
-            opened.table.flush_all(vec![]).await.unwrap();
-        }
+        let (opened, mut model) = with_slow_compaction(&SimDisk::new(), cleaned_runs_max).await;
+        flush_random_puts(&opened, &mut model, 60, 150).await;
         compact_all(&opened).await;
         opened.engine.stats().written_bytes
     };
@@ -267,10 +297,11 @@ async fn prefetches_between_writes_and_flushes_keep_every_version() {
         // Flushes of older memtables, and compactions, end between a prefetch and its flush.
         disk.set_sync_latency(Duration::from_millis(10));
         for _ in 0..60 {
-            match rng.below(5) {
+            match rng.below(6) {
                 0 | 1 => write(table, &mut model, &mut rng, 60),
                 2 => table.prefetch().await.unwrap(),
                 3 => table.freeze(vec![]),
+                4 => table.flush_urgently().await.unwrap(),
                 _ => tokio::time::sleep(Duration::from_millis(rng.below(100))).await,
             }
         }
@@ -278,6 +309,27 @@ async fn prefetches_between_writes_and_flushes_keep_every_version() {
         table.flush_all(vec![]).await.unwrap();
         assert_matches(table, &model);
     }
+}
+
+/// Simulated workers never interleave within a step, so this uses real threads.
+#[tokio::test]
+async fn urgent_flushes_that_race_with_the_worker_keep_every_version() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Engine::open(RealDisk::shared(), dir.path(), large_steps()).unwrap();
+    engine.upgrade_format();
+    let table = engine.open_range(RANGE, interval()).unwrap();
+    let (mut model, mut rng) = (Model::default(), SeededRng::new(1));
+    for _ in 0..10 {
+        for _ in 0..3 {
+            write(&table, &mut model, &mut rng, 60);
+            table.freeze(vec![]);
+        }
+        table.flush_urgently().await.unwrap();
+        table.flushed(model.position).await.unwrap();
+        assert_eq!(table.backlog_bytes(), 0);
+        assert_matches(&table, &model);
+    }
+    engine.close().await.unwrap();
 }
 
 #[tokio::test]
@@ -321,8 +373,8 @@ async fn the_final_flush_of_a_split_writes_a_run_for_fewer_rows() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_expedited_flush_does_not_wait_for_compaction() {
-    let flush_time = async |is_expedited| {
+async fn an_urgent_flush_does_not_wait_for_compaction() {
+    let flush_time = async |is_urgent| {
         let disk = SimDisk::new();
         let (opened, mut model) = with_runs(&disk, 1).await;
         let (table, mut rng) = (&opened.table, SeededRng::new(2));
@@ -333,8 +385,8 @@ async fn an_expedited_flush_does_not_wait_for_compaction() {
         let started = tokio::time::Instant::now();
         write(table, &mut model, &mut rng, 10);
         table.freeze(vec![]);
-        if is_expedited {
-            table.expedite_flush();
+        if is_urgent {
+            table.flush_urgently().await.unwrap();
         }
         table.flushed(model.position).await.unwrap();
         let elapsed = started.elapsed();
@@ -343,8 +395,8 @@ async fn an_expedited_flush_does_not_wait_for_compaction() {
         assert_matches(table, &model);
         elapsed
     };
-    let (normal, expedited) = (flush_time(false).await, flush_time(true).await);
-    assert!(expedited < normal, "{expedited:?}, {normal:?}");
+    let (normal, urgent) = (flush_time(false).await, flush_time(true).await);
+    assert!(urgent < normal, "{urgent:?}, {normal:?}");
 }
 
 #[tokio::test(start_paused = true)]

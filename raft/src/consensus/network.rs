@@ -65,7 +65,7 @@ pub(crate) struct ReplicationState {
     match_index: Mutex<BTreeMap<NodeId, LogId>>,
     pub(super) election: Mutex<Election>,
     pub(crate) tiebreak: PreVoteTiebreak,
-    memory: Mutex<BTreeMap<NodeId, FollowerMemory>>,
+    reports: Mutex<BTreeMap<NodeId, FollowerReport>>,
     /// The highest usage among the least loaded followers that form a majority with the leader.
     majority_memory: AtomicU32,
     sent_commit_index: AtomicU64,
@@ -79,9 +79,9 @@ pub(crate) struct ReplicationState {
     pub(crate) unreachable_leader: AtomicU64,
 }
 
-/// A follower's last report of its unflushed data.
+/// A follower's last report of the work that it has queued.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct FollowerMemory {
+pub(crate) struct FollowerReport {
     /// The unflushed data of all ranges on its node, in percent of the limit.
     pub(crate) percent: u32,
     /// The unflushed data of this range, in bytes.
@@ -96,19 +96,19 @@ impl ReplicationState {
         self.sent_commit_index.load(Ordering::SeqCst)
     }
 
-    /// Records a follower's memory usage for unflushed data.
-    fn record_memory(&self, node: NodeId, response: &wire::AppendResponse) {
-        let report = FollowerMemory {
+    /// Records the report in a follower's response.
+    fn record_report(&self, node: NodeId, response: &wire::AppendResponse) {
+        let report = FollowerReport {
             percent: response.memory_percent,
             range_bytes: response.unflushed_bytes,
             unapplied_entries: response.unapplied_entries,
         };
-        let mut memory = self.memory.lock();
-        let previous = memory.insert(node, report);
+        let mut reports = self.reports.lock();
+        let previous = reports.insert(node, report);
         if previous.is_some_and(|previous| previous.percent == report.percent) {
             return;
         }
-        let mut all: Vec<u32> = memory.values().map(|it| it.percent).collect();
+        let mut all: Vec<u32> = reports.values().map(|it| it.percent).collect();
         all.sort_unstable();
         // A majority needs one of two followers, or two of four.
         let needed = all.len().div_ceil(2);
@@ -123,13 +123,13 @@ impl ReplicationState {
     }
 
     /// A follower's last report, or zeros if it has sent none.
-    pub(crate) fn memory_of(&self, node: NodeId) -> FollowerMemory {
-        self.memory.lock().get(&node).copied().unwrap_or_default()
+    pub(crate) fn report_of(&self, node: NodeId) -> FollowerReport {
+        self.reports.lock().get(&node).copied().unwrap_or_default()
     }
 
     /// Whether a follower's replica has ever responded to this one.
     pub(crate) fn has_responded(&self, node: NodeId) -> bool {
-        self.memory.lock().contains_key(&node)
+        self.reports.lock().contains_key(&node)
     }
 
     /// The last index that a follower has acknowledged to this node, in any term.
@@ -263,7 +263,7 @@ impl Network {
                 let has_subscribers = response.is_followed;
                 self.has_subscribers
                     .store(has_subscribers, Ordering::Relaxed);
-                self.replication.record_memory(self.target, &response);
+                self.replication.record_report(self.target, &response);
                 append_result_from_wire(&response, previous, last)
             }
             other => Err(unexpected(other)),

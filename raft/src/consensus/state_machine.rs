@@ -156,6 +156,7 @@ impl RangeMachine {
         let end = end.unwrap_or_default();
         if !end.joined.is_empty() {
             self.freeze();
+            table.flush_urgently().await.map_err(io::Error::other)?;
             let flushed = table.flushed(position(&applied)).await;
             flushed.map_err(io::Error::other)?;
             // The merged range starts once the other range has also ended on this node. The hook handles

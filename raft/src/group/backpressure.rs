@@ -35,8 +35,11 @@ const DELAY_PERMITTED: Duration = Duration::from_millis(500);
 const DELAY_MAX: Duration = Duration::from_secs(2);
 /// The allowed rate at [`THROTTLE_THRESHOLD`], as a multiple of the flush rate.
 const INITIAL_RATE_FACTOR: f64 = 3.0;
-/// The memory usage that is assumed for a draining range. It allows about a fifteenth of the flush rate.
-const DRAINING_USAGE: f64 = 0.94;
+/// A draining range may be written at this fraction of the flush rate.
+const DRAINING_RATE_FACTOR: f64 = 1.0 / 15.0;
+/// Lower bound on that rate, in bytes per second. A node that keeps up flushes only what it admits, so the rate
+/// would otherwise fall until writes time out.
+const DRAINING_RATE_MIN: f64 = (256 << 10) as f64;
 /// The retry delay when memory is full.
 const FULL_RETRY_AFTER: Duration = Duration::from_millis(200);
 /// The estimated flush rate before the first flush, in bytes of memory per second.
@@ -63,11 +66,8 @@ pub(crate) struct RangePressure {
 }
 
 impl RangePressure {
-    /// The equivalent memory usage, as a fraction. It slows writers down, but never counts as full.
+    /// The followers' memory usage, as a fraction. It slows writers down, but never counts as full.
     fn usage(self) -> f64 {
-        if self.is_draining {
-            return DRAINING_USAGE;
-        }
         f64::from(self.followers_percent).min(FOLLOWER_MEMORY_PERCENT_MAX as f64) / 100.0
     }
 }
@@ -153,7 +153,7 @@ impl WriteThrottle {
         deadline: Instant,
     ) -> Result<Option<Instant>, Duration> {
         let used = self.memory_used().max(pressure.usage());
-        if used < THROTTLE_THRESHOLD {
+        if used < THROTTLE_THRESHOLD && !pressure.is_draining {
             return Ok(None);
         }
         if used >= 1.0 {
@@ -171,7 +171,10 @@ impl WriteThrottle {
         // A flush frees memory only when it ends, and the leaders on other nodes fill it too. With a linear
         // rate, the free memory would shrink exponentially, and run out during a long flush.
         let free = (1.0 - used) / (1.0 - THROTTLE_THRESHOLD);
-        let rate = pace.rate * INITIAL_RATE_FACTOR * free * free;
+        let mut rate = pace.rate * INITIAL_RATE_FACTOR * free * free;
+        if pressure.is_draining {
+            rate = rate.min(DRAINING_RATE_MIN.max(pace.rate * DRAINING_RATE_FACTOR));
+        }
         let cost_seconds = (bytes + WRITE_OVERHEAD_BYTES) as f64 / rate;
         pace.next =
             start + Duration::from_secs_f64(cost_seconds.min(DELAY_PERMITTED.as_secs_f64()));
@@ -326,6 +329,22 @@ mod tests {
             }
         };
         futures::future::join_all((0..16).map(|_| writer())).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_drain_rejects_no_small_writes() {
+        let (backlog, table) = open(MEMORY_BYTES);
+        let draining = RangePressure {
+            is_draining: true,
+            ..RangePressure::default()
+        };
+        for _ in 0..30 {
+            let deadline = Instant::now() + Duration::from_secs(5);
+            assert!((0..500).all(|_| backlog.admit(350, draining, deadline).is_ok()));
+            put(&table);
+            table.flush_all(vec![]).await.unwrap();
+            tokio::time::sleep(Duration::from_secs(2)).await;
+        }
     }
 
     #[tokio::test(start_paused = true)]

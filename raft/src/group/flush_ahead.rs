@@ -4,14 +4,17 @@
 //! has done so, so the leader proposes the end only when a majority has little left. Most of a small flush's time
 //! goes to random reads, so each replica also performs those as the writes arrive.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use quorate_storage::engine::EngineError;
 use quorate_types::NodeId;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use crate::group::{Group, backpressure};
+use crate::group::Group;
+use crate::group::membership::CAUGHT_UP_LAG_ENTRIES_MAX;
 
 /// A range with more unflushed bytes than this flushes before it ends, for at most the time below.
 const FLUSH_AHEAD_BYTES: usize = 512 << 10;
@@ -24,29 +27,26 @@ const DRAIN_BYTES: usize = 1 << 20;
 const DRAIN_MAX: Duration = Duration::from_secs(60);
 
 impl Group {
-    /// Starts a flush on this replica, unless little data is unflushed, and prefetches for the final flush.
+    /// Makes this replica flush until little data is left, and prefetch for the final flush.
     /// Call this repeatedly while the range's end is pending.
     pub(crate) fn flush_ahead(self: &Arc<Self>) {
         if self.has_ended() {
             return;
         }
-        if !self.is_flushed_enough() {
-            let group = self.clone();
-            tokio::spawn(async move { group.flush_urgently().await });
-        }
         let rounds = &self.split_state.prefetch_rounds;
         if rounds.swap(PREFETCH_ROUNDS, Ordering::Relaxed) == 0 {
-            tokio::spawn(self.clone().prefetch_new_writes());
+            tokio::spawn(self.clone().prefetch_and_flush());
         }
     }
 
-    async fn prefetch_new_writes(self: Arc<Self>) {
+    async fn prefetch_and_flush(self: Arc<Self>) {
         let rounds = &self.split_state.prefetch_rounds;
         loop {
             // An I/O error also fails the engine, which stops the node. Others recur in the final flush.
             if let Err(error) = self.table().prefetch().await {
                 tracing::debug!(range = %self.range, %error, "failed to prefetch for a split");
             }
+            self.start_flush();
             if rounds.fetch_sub(1, Ordering::Relaxed) == 1 {
                 return;
             }
@@ -54,19 +54,22 @@ impl Group {
         }
     }
 
-    /// On the leader, waits until it and a majority have little unflushed data, for at most 62 s. `followers`
-    /// are the other voters. If writers outpace the disks, it slows them down, because they would otherwise
-    /// time out during the final flush.
+    /// On the leader, waits until it and a majority have little to apply and to flush, for at most 62 s.
+    /// `followers` are the other voters. If writers outpace the disks, it slows them down, because they would
+    /// otherwise time out during the final flush.
     pub(crate) async fn await_flushed(
-        &self,
+        self: &Arc<Self>,
         followers: &[NodeId],
         is_alive: impl Fn(NodeId) -> bool,
     ) {
         let is_drained = || {
             // The last report of a follower that is down says nothing about the majority.
             let live = followers.iter().filter(|node| is_alive(**node));
-            let reports = live.map(|node| self.replication.memory_of(*node));
-            let drained = reports.filter(|it| it.range_bytes <= DRAIN_BYTES as u64);
+            let reports = live.map(|node| self.replication.report_of(*node));
+            let drained = reports.filter(|it| {
+                it.range_bytes <= DRAIN_BYTES as u64
+                    && it.unapplied_entries <= CAUGHT_UP_LAG_ENTRIES_MAX
+            });
             self.table().memory_bytes() <= DRAIN_BYTES
                 && drained.count() >= followers.len().div_ceil(2)
         };
@@ -75,11 +78,8 @@ impl Group {
         if is_drained() {
             return;
         }
-        // Followers with little free memory may not have applied their entries yet.
-        let is_behind = || backpressure::is_behind(self.replication.majority_memory());
         self.split_state.is_draining.store(true, Ordering::Relaxed);
-        self.flush_until(DRAIN_MAX, || is_drained() && !is_behind())
-            .await;
+        self.flush_until(DRAIN_MAX, is_drained).await;
         self.split_state.is_draining.store(false, Ordering::Relaxed);
     }
 
@@ -87,18 +87,35 @@ impl Group {
         self.has_ended() || self.table().memory_bytes() < FLUSH_AHEAD_BYTES
     }
 
-    async fn flush_urgently(&self) {
-        self.flush().await;
-        self.table().expedite_flush();
+    /// Flushes in the background, unless little data is unflushed or such a flush is running.
+    fn start_flush(self: &Arc<Self>) {
+        if self.is_flushed_enough() || self.split_state.is_flushing.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let group = self.clone();
+        tokio::spawn(async move {
+            if let Err(error) = group.freeze_and_flush().await {
+                tracing::debug!(range = %group.range, %error, "failed to flush for a split");
+            }
+            let is_flushing = &group.split_state.is_flushing;
+            is_flushing.store(false, Ordering::Relaxed);
+        });
     }
 
-    /// Flushes repeatedly until `is_done`, the timeout or the loss of leadership.
-    async fn flush_until(&self, timeout: Duration, is_done: impl Fn() -> bool) {
-        let until = Instant::now() + timeout;
+    async fn freeze_and_flush(&self) -> Result<(), EngineError> {
+        let mut frozen = pin!(self.flush());
+        // If memory is full, the apply task freezes nothing more until its earlier data is flushed.
+        while timeout(FLUSH_AHEAD_PAUSE, &mut frozen).await.is_err() {
+            self.table().flush_urgently().await?;
+        }
+        self.table().flush_urgently().await
+    }
+
+    /// Keeps flushing until `is_done`, the time limit or the loss of leadership.
+    async fn flush_until(self: &Arc<Self>, limit: Duration, is_done: impl Fn() -> bool) {
+        let until = Instant::now() + limit;
         while self.is_leader() && !is_done() && Instant::now() < until {
-            if !self.is_flushed_enough() {
-                self.flush_urgently().await;
-            }
+            self.flush_ahead();
             tokio::time::sleep(FLUSH_AHEAD_PAUSE).await;
         }
     }

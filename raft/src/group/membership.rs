@@ -185,7 +185,7 @@ impl Group {
     /// Whether a node's replica has a long queue of entries to apply, or may get one because it waits for
     /// flushes. As the leader, it could not serve requests until that queue is empty.
     pub(crate) fn may_lag_in_apply(&self, node: NodeId) -> bool {
-        let report = self.replication.memory_of(node);
+        let report = self.replication.report_of(node);
         // A quiesced range gets no new reports, and has had nothing to apply.
         !self.is_quiesced()
             && (super::backpressure::is_behind(report.percent)

@@ -51,6 +51,8 @@ pub(crate) struct SplitState {
     noticed: Mutex<Option<Notice>>,
     /// Set while the leader throttles the range's writes, so that its flushes catch up before the end.
     pub(crate) is_draining: AtomicBool,
+    /// Set while a task flushes the range ahead of its end.
+    pub(crate) is_flushing: AtomicBool,
     /// The rounds left for the task that prefetches for the final flush, or 0 if none is running.
     pub(crate) prefetch_rounds: AtomicUsize,
     /// When this replica, as a successor's leader, first and last saw a healthy follower without the successor.

@@ -7,7 +7,7 @@ use std::mem::ManuallyDrop;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use redb::{Database, ReadableDatabase, ReadableTable, Table, WriteTransaction};
 use tracing_mutex::parkinglot::{Mutex, MutexGuard};
@@ -36,8 +36,6 @@ pub(super) struct EngineFile {
     open: DiskMutex<Option<OpenDatabase>>,
     /// The number of threads that wait for the writer lock.
     waiting_writers: AtomicUsize,
-    /// Whether the next flush goes ahead of compaction.
-    is_flush_urgent: AtomicBool,
     /// Locked before the state of any range, never after it.
     open_ranges: Mutex<OpenRanges>,
     /// Ranges with frozen data to flush.
@@ -84,7 +82,6 @@ impl EngineFile {
                 _dir: dir,
             })),
             waiting_writers: AtomicUsize::new(0),
-            is_flush_urgent: AtomicBool::new(false),
             open_ranges: Mutex::new(OpenRanges {
                 view,
                 ranges: BTreeMap::new(),
@@ -166,20 +163,9 @@ impl EngineFile {
         !self.frozen.lock().is_empty()
     }
 
-    /// Lets the next flush go ahead of compaction.
-    pub(super) fn expedite_flush(&self) {
-        self.is_flush_urgent.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether [`EngineFile::expedite_flush`] was called since the last call of this method.
-    pub(super) fn take_urgent_flush(&self) -> bool {
-        self.is_flush_urgent.swap(false, Ordering::Relaxed)
-    }
-
-    /// Whether a thread waits for the writer lock, or a flush was expedited.
-    pub(super) fn has_urgent_work(&self) -> bool {
+    /// Whether a thread waits for the writer lock.
+    pub(super) fn has_waiting_writer(&self) -> bool {
         self.waiting_writers.load(Ordering::Relaxed) > 0
-            || self.is_flush_urgent.load(Ordering::Relaxed)
     }
 
     /// Acquires the writer lock, waiting for other writers.

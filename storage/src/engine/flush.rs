@@ -24,15 +24,16 @@ use super::memtable::Slots;
 use super::range::{FlushJob, FrozenData};
 use super::record::{self, Ending, Record};
 use super::store::{SharedState, StopMode};
+use super::table::RangeTable;
 use super::view::{META, MetaKind, meta_key};
 use crate::disk::{NextStep, Worker};
 
-/// Whether a split waits for a flush.
+/// Whether a split or merge waits for a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Urgency {
     /// The flush waits for compaction, and minimizes the bytes written in the long run.
     Normal,
-    /// The flush goes first, and leaves as much work as possible to compaction.
+    /// The flush bypasses the worker, and leaves as much work as possible to compaction.
     Urgent,
 }
 
@@ -82,12 +83,7 @@ impl Flusher {
     fn round(&mut self, run_maintenance: bool) -> Result<bool, EngineError> {
         let (file, common) = (&*self.file, &*self.common);
         if !run_maintenance {
-            return flush(file, Urgency::Normal, common);
-        }
-        if file.take_urgent_flush() {
-            flush(file, Urgency::Urgent, common)?;
-            index::step(file, common)?;
-            return Ok(true);
+            return flush(file, common);
         }
         let is_converting =
             common.format_upgrade_allowed.load(Ordering::Relaxed) && !file.pages.is_aligned();
@@ -98,28 +94,70 @@ impl Flusher {
         if self.compactor.is_behind() {
             return Ok(true);
         }
-        if flush(file, Urgency::Normal, common)? | index::step(file, common)? {
+        if flush(file, common)? | index::step(file, common)? {
             return Ok(true);
         }
         Ok(gc::step(file, common)? || has_compacted || is_converting)
     }
 }
 
+impl RangeTable {
+    /// Flushes this range's frozen data on a thread of its own, and waits for it. The file's worker can be
+    /// busy with other ranges and compaction for a minute, mostly without the writer lock.
+    ///
+    /// Small flushes cost more per row, so use this only for a limited time, such as before a split.
+    ///
+    /// # Errors
+    /// The engine is closed or has failed. As with any flush, a new error fails the engine.
+    pub async fn flush_urgently(&self) -> Result<(), EngineError> {
+        let engine = &self.engine;
+        engine.common.check()?;
+        let Some(frozen) = self.range.frozen_data() else {
+            return Ok(());
+        };
+        let (file, common) = (engine.file_for(self.range.id), engine.common.clone());
+        let work = move || {
+            delta::prefetch(&frozen.tables, &frozen.view)?;
+            write_frozen(&file, vec![frozen], Urgency::Urgent, &common)?;
+            // The worker must compact the new delta run.
+            file.notifier.notify();
+            Ok(())
+        };
+        let flushed = engine.run_in_background("engine-flush", work).await;
+        flushed.inspect_err(|error| {
+            if !matches!(error, EngineError::Closed) {
+                engine.common.fail(error.clone());
+            }
+        })
+    }
+}
+
 /// Flushes frozen data of the file's ranges. Returns whether there was any.
-fn flush(file: &EngineFile, urgency: Urgency, common: &SharedState) -> Result<bool, EngineError> {
+fn flush(file: &EngineFile, common: &SharedState) -> Result<bool, EngineError> {
     let frozen = flush_selection::take_and_prefetch(file, common)?;
     if frozen.is_empty() {
         return Ok(false);
     }
+    write_frozen(file, frozen, Urgency::Normal, common)?;
+    Ok(true)
+}
+
+/// Writes the part of `frozen` that still awaits a flush.
+fn write_frozen(
+    file: &EngineFile,
+    frozen: Vec<FrozenData>,
+    urgency: Urgency,
+    common: &SharedState,
+) -> Result<(), EngineError> {
     let writer = file.writer()?;
-    // A split, an import or a drop may have held the lock in the meantime.
+    // Another flush, a split, an import or a drop may have held the lock in the meantime.
     let open = frozen.into_iter().filter(|it| file.is_open(&it.range));
     let jobs: Vec<_> = open.filter_map(FrozenData::into_job).collect();
     if !jobs.is_empty() {
         let (transaction, flush) = Flush::write(&writer, &jobs, urgency, common)?;
         flush.finish(writer.commit(transaction, &jobs)?);
     }
-    Ok(true)
+    Ok(())
 }
 
 /// A flush that has been written to a transaction, and awaits its commit.

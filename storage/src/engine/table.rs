@@ -192,13 +192,6 @@ impl RangeTable {
         self.engine.file_for(self.range.id).wake(self.range.id);
     }
 
-    /// Lets the flush of the data that is frozen now go ahead of compaction, which can take many
-    /// seconds per flush in a large file. Compaction catches up later. Until then reads are slower,
-    /// so use this only for a limited time, such as before a split.
-    pub fn expedite_flush(&self) {
-        self.engine.file_for(self.range.id).expedite_flush();
-    }
-
     /// As [`RangeTable::freeze`], but leaves the flush to the [`RangeTable::end`] that follows.
     pub fn freeze_for_split(&self, meta: Vec<(Bytes, Option<Bytes>)>) {
         let range = &self.range;

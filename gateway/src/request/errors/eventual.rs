@@ -37,7 +37,9 @@ pub(crate) fn eventual_code_and_reason(error: &EventualError) -> (Code, Reason) 
             (Code::DataLoss, Reason::DataLoss)
         }
         EventualError::Engine(error) if error.is_corruption() => (Code::DataLoss, Reason::DataLoss),
-        EventualError::Engine(_) | EventualError::Peer(_) | EventualError::Log(_) => (Code::Internal, Reason::Internal),
+        EventualError::Engine(_) | EventualError::Peer(_) | EventualError::Log(_) => {
+            (Code::Internal, Reason::Internal)
+        }
     }
 }
 

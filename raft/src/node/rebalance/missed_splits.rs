@@ -40,7 +40,7 @@ struct SkippedFile {
 
 /// The last observed state of a parent's log.
 #[derive(Clone, Copy, Debug)]
-struct LogProgress {
+struct ParentProgress {
     last: Option<LogId>,
     /// When to search the log for an `End` entry. `None` once it is found: a search reads all unapplied entries.
     search_at: Option<Instant>,
@@ -49,7 +49,7 @@ struct LogProgress {
 /// The splits that have happened on other nodes but not on this one.
 #[derive(Debug, Default)]
 pub(crate) struct MissedSplits {
-    progress: Mutex<BTreeMap<RangeId, LogProgress>>,
+    progress: Mutex<BTreeMap<RangeId, ParentProgress>>,
     /// The parents whose replicas this node has given up.
     skipped: Mutex<BTreeSet<RangeId>>,
 }
@@ -65,7 +65,7 @@ impl MissedSplits {
     fn is_stuck(&self, parent: RangeId, last: Option<LogId>) -> bool {
         let now = Instant::now();
         let search_at = Some(now + PROGRESS_TIMEOUT);
-        let fresh = LogProgress { last, search_at };
+        let fresh = ParentProgress { last, search_at };
         let mut progress = self.progress.lock();
         let known = progress.entry(parent).or_insert(fresh);
         let is_stuck = known.last == last && known.search_at.is_some_and(|at| now >= at);

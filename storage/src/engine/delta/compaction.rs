@@ -96,7 +96,7 @@ impl Compactor {
             copied.rows >= rows_max
                 || copied.keys >= INTERRUPTED_STEP_KEYS_MIN
                     && copied.keys.is_multiple_of(INTERRUPTION_CHECK_KEYS)
-                    && (file.has_urgent_work()
+                    && (file.has_waiting_writer()
                         || is_buffer_full()
                         || !is_behind && file.has_frozen())
         };
