@@ -32,6 +32,10 @@ def _both(measure: Standalone) -> dict[str, Measurement]:
     return dict.fromkeys((CURRENT, BASELINE), _standalone(measure))
 
 
+def _ranges(*loads: str) -> dict[str, Measurement]:
+    return _both(partial(measurements.many_ranges, loads))
+
+
 GROUPS = {
     "eventual": Group(
         _both(measurements.eventual_puts),
@@ -50,7 +54,7 @@ GROUPS = {
         ],
     ),
     "ranges": Group(
-        _both(measurements.many_ranges),
+        _ranges("hash(16), doubled", "hash(16)", "ordered", "hash(16), fixed"),
         [
             Row("puts/s, one range", "ordered"),
             Row("puts/s, `hash(16)`", "hash(16)"),
@@ -61,6 +65,11 @@ GROUPS = {
             ),
             Row("… with fixed keys, puts per AppendEntries request", "hash(16), fixed, batch"),
             Row("… with 512 in flight, relative to one range with 256", "hash(16), doubled", per="ordered"),
+        ],
+    ),
+    "ranges-256": Group(
+        _ranges("hash(256)", "ordered", "hash(256), doubled"),
+        [
             Row("puts/s, `hash(256)`", "hash(256)"),
             Row("… relative to one range", "hash(256)", per="ordered", at_least=0.4),
             Row("… with 512 in flight, relative to one range with 256", "hash(256), doubled", per="ordered"),

@@ -30,15 +30,6 @@ JOIN_RANGES = 16
 JOINED_SHARE = 0.8
 # The batches that `put_floor` replicates at a time. It is slower with two or eight.
 FLOOR_WINDOW = 1
-# Partitioning and variant. The loads whose ratio is closest to its goal are adjacent.
-RANGE_LOADS = (
-    "hash(16), doubled",
-    "hash(16)",
-    "ordered",
-    "hash(16), fixed",
-    "hash(256)",
-    "hash(256), doubled",
-)
 APPENDS_SENT = "quorate_raft_appends_sent_total"
 ENTRIES_SENT = "quorate_raft_entries_sent_total"
 
@@ -77,8 +68,8 @@ def _replicas(cluster: Cluster, keyspace: str) -> list[dict[str, Any]]:
     return [replica for one in cluster.ranges(keyspace) for replica in one["replicas"]]
 
 
-def many_ranges(server: str, settings: Settings) -> Figures:
-    """Measures linearizable puts over 1, 16 and 256 ranges."""
+def many_ranges(names: Sequence[str], server: str, settings: Settings) -> Figures:
+    """Measures linearizable puts. Each name is a partitioning, optionally with `, fixed` or `, doubled`."""
     load = Load(settings.seconds, keyspace="ranges")
     variants = {
         "": load,
@@ -87,7 +78,7 @@ def many_ranges(server: str, settings: Settings) -> Figures:
         "doubled": replace(load, depth=2 * load.depth),
     }
     figures = {"errors": 0.0}
-    for name in RANGE_LOADS:
+    for name in names:
         partitioning, _, variant = name.partition(", ")
         # The flush of one load must not slow down the next.
         with settings.cluster(server) as cluster:
