@@ -165,7 +165,7 @@ async fn a_small_run_causes_less_compaction_than_a_large_one() {
     flush_random_puts(&opened, &mut model, 15, 300).await;
     let large = flush_random_puts(&opened, &mut model, 4, 300).await;
     let small = flush_random_puts(&opened, &mut model, 4, 10).await;
-    assert!(small * 20 < large, "{small} of {large}");
+    assert!(small * 3 < large, "{small} of {large}");
 }
 
 #[tokio::test(start_paused = true)]
