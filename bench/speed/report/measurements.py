@@ -73,7 +73,7 @@ def many_ranges(names: Sequence[str], server: str, settings: Settings) -> Figure
     load = Load(settings.seconds, keyspace="ranges")
     variants = {
         "": load,
-        # The requests that one commit completes return to the same range together: ideal batching.
+        # The requests that one commit completes return to the same range together, in larger batches.
         "fixed": replace(load, options=("--distribution", "fixed")),
         "doubled": replace(load, depth=2 * load.depth),
     }
