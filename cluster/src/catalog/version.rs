@@ -38,7 +38,7 @@ impl fmt::Display for ClusterVersion {
 
 /// The newest version that this binary supports. A release must increase it if it adds a log
 /// command, or a field that must not be lost.
-pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(9);
+pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(10);
 /// From this version on all nodes support replacing lost disks.
 pub const DISKS_VERSION: ClusterVersion = ClusterVersion(1);
 /// From this version on all nodes support transactions across ranges.
@@ -99,6 +99,9 @@ pub const WHOLE_COUNTERS_VERSION: ClusterVersion = ClusterVersion(9);
 pub const DEFAULT_SPLITS_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes can copy an `eventual` range to its successors.
 pub const EVENTUAL_SPLITS_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on all nodes support the log entries and peer requests with which overlapping levels,
+/// and the ranges of a split keyspace, behave like one copy.
+pub const ONE_COPY_VERSION: ClusterVersion = ClusterVersion(10);
 
 impl CatalogView {
     /// The cluster version. Features of higher versions must not be used yet.
