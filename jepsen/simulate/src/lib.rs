@@ -10,6 +10,7 @@
 //!
 //! Real sockets and processes are in `quorate-lab`, and argument parsing is in the command line.
 
+mod client_network;
 mod concurrent_faults;
 mod faults;
 mod final_checks;
@@ -39,6 +40,7 @@ mod trace;
 mod workload;
 mod world;
 
+pub use client_network::{ClientNetwork, WAN_PREFIX};
 pub use faults::{Fault, Interruption, Part, ScheduledFault};
 pub use history::Violation;
 pub use node::{EPOCH, NodeSettings, Process, node_id};

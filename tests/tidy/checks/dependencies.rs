@@ -129,6 +129,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 21] = [
             "quorate-eventual",
             "quorate-gateway",
             "quorate-server",
+            "quorate-client",
             "quorate-jepsen",
         ],
     ),

@@ -1,4 +1,4 @@
-//! One simulated cluster, whose nodes serve their gRPC services on the simulated `network`.
+//! One simulated cluster, whose nodes serve their gRPC services on the simulated network.
 
 use std::time::Duration;
 
@@ -6,12 +6,11 @@ use quorate_client::{Client, ClientOptions, Simulation};
 use quorate_cluster::transport::SimulatedNetwork;
 use quorate_eventual::EventualOptions;
 use quorate_gateway::Limits;
-use quorate_simulate::{NodeSettings, Process, node_id};
+use quorate_simulate::{ClientNetwork, NodeSettings, Process, WAN_PREFIX, node_id};
 use quorate_storage::disk::SimDisk;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::network::{Network, WAN_PREFIX};
 use crate::run::{OrViolation, POLL_INTERVAL, TIMEOUT, Verdict};
 
 struct Node {
@@ -24,7 +23,7 @@ pub struct Cluster {
     name: &'static str,
     settings: NodeSettings,
     peers: SimulatedNetwork,
-    network: Network,
+    network: ClientNetwork,
     nodes: Vec<Node>,
 }
 
@@ -33,7 +32,7 @@ impl Cluster {
     pub async fn bootstrap(
         name: &'static str,
         nodes: usize,
-        network: &Network,
+        network: &ClientNetwork,
     ) -> Verdict<Cluster> {
         let seed = network.random();
         let node = |_| {

@@ -6,7 +6,7 @@
 //! model, which is a map for each keyspace.
 //!
 //! `run` draws the steps. `writes`, `keyspaces`, `links`, `backups` and `feeds` execute them, and `compare`
-//! checks the clusters against `model`. `cluster` and `network` are the simulated environment. `mix` weights the
+//! checks the clusters against `model`. `cluster` is the simulated environment. `mix` weights the
 //! steps, and `scenarios` has fixed sequences.
 //!
 //! `QUORATE_SEEDS` sets the number of seeds, and `QUORATE_SEED` the first one. `QUORATE_PRINT_STEPS=1` also
@@ -22,7 +22,6 @@ mod keyspaces;
 mod links;
 mod mix;
 mod model;
-mod network;
 mod planted;
 mod run;
 mod scenarios;

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use quorate_backup::Archive;
 use quorate_client::{Admin, Client, ClientError, Simulation, simulate_in_thread};
+use quorate_cluster::environment::SimulatedClock;
 use quorate_raft::seed_thread;
-use quorate_simulate::{EPOCH, record_panics, seeded_runtime, take_panics};
+use quorate_simulate::{ClientNetwork, EPOCH, record_panics, seeded_runtime, take_panics};
 use quorate_storage::disk::sim::SeededRng;
 use quorate_types::planted::{Bugs, plant_in_thread};
 use quorate_types::{Reason, Timestamp, chain};
@@ -21,7 +22,6 @@ use crate::feeds::Feed;
 use crate::links::Link;
 use crate::mix::{Mix, Step};
 use crate::model::Keyspace;
-use crate::network::Network;
 
 /// The simulated time in which a healthy cluster must complete a request or catch up.
 pub const TIMEOUT: Duration = Duration::from_secs(45);
@@ -108,7 +108,7 @@ pub struct Outcome {
 pub struct Run {
     rng: SeededRng,
     pub mix: Mix,
-    network: Network,
+    network: ClientNetwork,
     pub clusters: Vec<Cluster>,
     /// The backup location of each cluster. A cluster's replacement uses the same one.
     pub archives: [Arc<Archive>; 2],
@@ -165,7 +165,7 @@ impl Run {
         Run {
             mix: Mix::draw(seed, &mut rng),
             rng,
-            network: Network::new(!seed),
+            network: ClientNetwork::new(!seed, SimulatedClock::new(EPOCH)),
             clusters: Vec::new(),
             archives: [Archive::in_memory(), Archive::in_memory()].map(Arc::new),
             followers: BTreeMap::new(),

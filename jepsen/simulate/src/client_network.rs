@@ -1,4 +1,4 @@
-//! The simulated network for gRPC calls: from the test to the nodes, and between the two clusters.
+//! The simulated network for gRPC calls: from clients to nodes, and between two clusters.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -12,7 +12,6 @@ use parking_lot::Mutex;
 use quorate_client::{InProcess, Simulation};
 use quorate_cluster::environment::{Clock, SimulatedClock};
 use quorate_gateway::request::handler::Handler;
-use quorate_simulate::EPOCH;
 use quorate_storage::disk::sim::SeededRng;
 use quorate_types::Timestamp;
 use tokio::sync::watch;
@@ -27,8 +26,9 @@ pub const WAN_PREFIX: &str = "wan.";
 /// Maximum one-way latency between the clusters.
 const WAN_LATENCY_MAX_MS: u64 = 30;
 
+/// Carries the calls of the real client library to the gRPC services of simulated nodes.
 #[derive(Clone)]
-pub struct Network(Arc<State>);
+pub struct ClientNetwork(Arc<State>);
 
 struct State {
     clock: SimulatedClock,
@@ -41,10 +41,11 @@ struct State {
     executed: watch::Sender<u64>,
 }
 
-impl Network {
-    pub fn new(seed: u64) -> Network {
-        Network(Arc::new(State {
-            clock: SimulatedClock::new(EPOCH),
+impl ClientNetwork {
+    /// Creates a network without listeners, whose clients read `clock`.
+    pub fn new(seed: u64, clock: SimulatedClock) -> ClientNetwork {
+        ClientNetwork(Arc::new(State {
+            clock,
             rng: Mutex::new(SeededRng::new(seed)),
             listeners: Mutex::default(),
             partitions: watch::Sender::new(0),
@@ -52,23 +53,27 @@ impl Network {
         }))
     }
 
+    /// The clients' wall clock.
     pub fn clock(&self) -> SimulatedClock {
         self.0.clock.clone()
     }
 
+    /// Serves calls to `address`. They break when `alive` closes.
     pub fn listen(&self, address: String, routes: Handler, alive: watch::Receiver<()>) {
         self.0.listeners.lock().insert(address, (routes, alive));
     }
 
+    /// Stops serving calls to `address`.
     pub fn close(&self, address: &str) {
         self.0.listeners.lock().remove(address);
     }
 
-    /// Breaks the calls between the clusters, until a matching [`Network::heal`].
+    /// Breaks the calls between the clusters, until a matching [`ClientNetwork::heal`].
     pub fn partition(&self) {
         self.0.partitions.send_modify(|count| *count += 1);
     }
 
+    /// Ends one partition.
     pub fn heal(&self) {
         self.0.partitions.send_modify(|count| *count -= 1);
     }
@@ -77,7 +82,10 @@ impl Network {
     pub async fn await_calls(&self, count: u64) {
         let mut executed = self.0.executed.subscribe();
         let goal = *executed.borrow() + count;
-        executed.wait_for(|count| *count >= goal).await.unwrap();
+        executed
+            .wait_for(|count| *count >= goal)
+            .await
+            .expect("the network owns the sender");
     }
 
     async fn call(self, address: String, request: Request<Body>) -> Option<Response<Body>> {
@@ -141,7 +149,7 @@ fn connection_reset() -> Status {
     Status::unavailable("connection reset")
 }
 
-impl Simulation for Network {
+impl Simulation for ClientNetwork {
     fn connect(&self, address: &str) -> Arc<dyn InProcess> {
         Arc::new(Connection(self.clone(), address.to_owned()))
     }
@@ -155,7 +163,7 @@ impl Simulation for Network {
     }
 }
 
-struct Connection(Network, String);
+struct Connection(ClientNetwork, String);
 
 impl std::fmt::Debug for Connection {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
