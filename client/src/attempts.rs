@@ -178,7 +178,8 @@ impl PendingRequest<'_> {
             let index = self.endpoint();
             self.visited.add(index);
             self.attempts += 1;
-            let failure = match self.monitored_attempt(index, attempt_timeout).await {
+            let result = self.monitored_attempt(index, attempt_timeout).await;
+            let failure = match self.client.intercept(&self.request, result).await {
                 Ok(response) => {
                     self.client
                         .update_routes(&self.request, &response, self.range, index);

@@ -1,13 +1,16 @@
-//! A hook through which the lab checks the receipt of every response. Not part of the stable API.
+//! A hook through which tests check receipts and lose responses. Not part of the stable API.
 
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_proto::v1;
 use tokio::time::Instant;
 
 use crate::client::Client;
+use crate::failure::Failure;
 use crate::request::{self, Request, Response};
+use crate::stream::CallResult;
 
 /// A request and its successful response.
 #[derive(Debug)]
@@ -28,6 +31,12 @@ pub struct Exchange<'a> {
 pub trait Observer: Debug + Send + Sync {
     /// Inspects one exchange. Must not block.
     fn observe(&self, exchange: &Exchange<'_>);
+
+    /// Called after each attempt. Returning a time drops the response: the attempt then fails after that
+    /// time, as if its connection had broken.
+    fn intercept(&self, _request: &Request, _succeeded: bool) -> Option<Duration> {
+        None
+    }
 }
 
 impl Client {
@@ -37,6 +46,19 @@ impl Client {
     pub fn with_observer(mut self, observer: Arc<dyn Observer>) -> Self {
         self.observer = Some(observer);
         self
+    }
+
+    /// Returns the result of an attempt, unless the observer drops it.
+    pub(crate) async fn intercept(&self, request: &Request, result: CallResult) -> CallResult {
+        let observer = self.observer.as_ref();
+        let Some(delay) = observer.and_then(|it| it.intercept(request, result.is_ok())) else {
+            return result;
+        };
+        tokio::time::sleep(delay).await;
+        Err(Failure::Lost {
+            problem: "the observer dropped the response".to_owned(),
+            timed_out: false,
+        })
     }
 
     pub(crate) fn notify_observer(&self, request: &Request, response: &Response, started: Instant) {
