@@ -14,6 +14,7 @@ pub mod hash;
 pub mod history;
 pub mod independent;
 pub mod intern;
+pub mod levels;
 pub mod linear;
 pub mod liveness;
 pub mod model;

@@ -11,6 +11,7 @@ use crate::causal::{Bounded, Mixed, Sessions, Siblings};
 use crate::checker::{Checker, ModelMismatch, OPERATIONS_MAX};
 use crate::history::{Operation, ReadError};
 use crate::independent::{CheckerFactory, Independent, PerKey};
+use crate::levels::Levels;
 use crate::linear::{AppendKv, CasRegister, Mutex};
 use crate::report::Report;
 use crate::state::{Bank, Counter, LongFork, Set, SetFull, Watch};
@@ -49,11 +50,13 @@ pub enum Model {
     Mixed,
     /// Watchers that receive each change once and in order.
     Watch,
+    /// Operations at different consistency levels on the same keys.
+    Levels,
 }
 
 impl Model {
     /// All models.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::CasRegister,
         Self::AppendKv,
         Self::Mutex,
@@ -69,6 +72,7 @@ impl Model {
         Self::Causal,
         Self::Mixed,
         Self::Watch,
+        Self::Levels,
     ];
 
     /// Its name on the command line.
@@ -89,6 +93,7 @@ impl Model {
             Self::Causal => "causal",
             Self::Mixed => "mixed",
             Self::Watch => "watch",
+            Self::Levels => "levels",
         }
     }
 
@@ -101,7 +106,7 @@ impl Model {
             | Self::Counter
             | Self::Bank
             | Self::LongFork => KeyLocation::None,
-            Self::ListAppend | Self::RwRegister => KeyLocation::InSteps,
+            Self::ListAppend | Self::RwRegister | Self::Levels => KeyLocation::InSteps,
             Self::AppendKv
             | Self::Sessions
             | Self::Bounded
@@ -225,7 +230,8 @@ fn make(model: Model, options: &Options) -> Result<Box<dyn Checker>, CheckError>
         | Model::Bounded
         | Model::Causal
         | Model::Mixed
-        | Model::Watch => false,
+        | Model::Watch
+        | Model::Levels => false,
     };
     if let Some(name) = consistency.filter(|_| !is_supported) {
         let message = format!("model {model} does not support consistency `{name}`");
@@ -247,6 +253,7 @@ fn make(model: Model, options: &Options) -> Result<Box<dyn Checker>, CheckError>
         Model::Causal => Box::new(Siblings::default()),
         Model::Mixed => Box::new(Mixed::default()),
         Model::Watch => Box::new(Watch::default()),
+        Model::Levels => Box::new(Levels::default()),
     })
 }
 

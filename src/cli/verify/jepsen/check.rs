@@ -26,7 +26,7 @@ use crate::cli::output::Output;
 Exit codes: 0 valid, 1 invalid, 2 unknown result or the file is not a history of the model.")]
 pub(in crate::cli) struct CheckArgs {
     /// Model to check the history against: cas-register, append-kv, mutex, list-append, rw-register, set,
-    /// set-full, counter, bank, long-fork, sessions, bounded, causal, mixed, watch
+    /// set-full, counter, bank, long-fork, sessions, bounded, causal, mixed, watch, levels
     #[arg(long, value_name = "MODEL")]
     model: Model,
     /// Check each key separately; values must be [KEY VALUE], or events must have a `key`

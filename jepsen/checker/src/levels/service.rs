@@ -1,0 +1,57 @@
+//! Checks that a call failed only if it was allowed to, and that its receipt is within its bound.
+
+use super::call::{Call, Health, Level};
+use super::guarantee::{Guarantee, Violation};
+
+/// Checks one call of the history `calls`.
+pub(super) fn check<'a>(call: &'a Call, calls: &[Call]) -> Option<Violation<'a>> {
+    if let Some(Level::Bounded {
+        bound_ms,
+        staleness_ms,
+    }) = call.level
+        && staleness_ms > bound_ms
+    {
+        return Some(Violation::new(
+            Guarantee::Bounded,
+            "a receipt exceeds its bound",
+            &[call],
+        ));
+    }
+    let failure = call.failure.as_ref()?;
+    if failure.is_transient && !must_be_served(call, calls) {
+        return None;
+    }
+    let guarantee = match call.session {
+        Some(_) => Guarantee::Session,
+        None if call.ladder.ends_with("stale") => Guarantee::WeakRead,
+        None => Guarantee::Availability,
+    };
+    Some(Violation::new(
+        guarantee,
+        "a request failed that had to be served",
+        &[call],
+    ))
+}
+
+fn must_be_served(call: &Call, calls: &[Call]) -> bool {
+    // A session may depend on a write that an earlier fault has delayed.
+    let mut session = calls
+        .iter()
+        .filter(|it| it.shares_session(call) && it.precedes(call));
+    if session.any(|it| it.period != call.period) {
+        return false;
+    }
+    // The client does not repeat an eventual increment that may have arrived.
+    let is_repeatable = call.operation != "increment" || call.ladder == "linearizable";
+    let fails_over = is_repeatable && call.pinned_to.is_none();
+    match call.period.health {
+        Health::Faulty => false,
+        Health::Healthy | Health::Converged => is_repeatable || call.lost_ns.is_none(),
+        Health::NodeDown => fails_over && !call.ladder.contains("eventual:all"),
+        Health::Isolated(_) => {
+            fails_over
+                && call.session.is_none()
+                && ["stale", "eventual:one"].contains(&call.ladder.as_str())
+        }
+    }
+}
