@@ -53,7 +53,8 @@ impl ConnectionOptions {
         self.connect(endpoints)
     }
 
-    fn connect(&self, endpoints: Vec<String>) -> Result<Client, LabError> {
+    /// Creates a client with its own connections to `endpoints`.
+    pub(crate) fn connect(&self, endpoints: Vec<String>) -> Result<Client, LabError> {
         let options = ClientOptions {
             endpoints,
             keyspace: self.keyspace.clone(),
@@ -117,9 +118,9 @@ pub(crate) struct Caller {
     home: usize,
     /// The index of the endpoint that the next call goes to; `None` if it may go to any.
     selected: Option<usize>,
-    connection: ConnectionOptions,
+    pub(crate) connection: ConnectionOptions,
     clients: Vec<Option<Client>>,
-    recorder: Arc<Recorder>,
+    pub(crate) recorder: Arc<Recorder>,
 }
 
 impl Caller {

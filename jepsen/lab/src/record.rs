@@ -63,6 +63,7 @@ impl Counts {
 struct HistoryLog {
     file: File,
     index: u64,
+    has_faults: bool,
     failed: Option<io::Error>,
     counts: Counts,
     slices: Vec<Counts>,
@@ -94,6 +95,7 @@ impl Recorder {
             log: Mutex::new(HistoryLog {
                 file,
                 index: 0,
+                has_faults: false,
                 failed: None,
                 counts: Counts::default(),
                 slices: Vec::new(),
@@ -171,6 +173,16 @@ impl Recorder {
     fn log(&self) -> MutexGuard<'_, HistoryLog> {
         let log = self.log.lock();
         log.expect("lock is not poisoned")
+    }
+
+    /// Records that a nemesis is about to inject a fault.
+    pub(crate) fn announce_fault(&self) {
+        self.log().has_faults = true;
+    }
+
+    /// Whether any fault has been announced.
+    pub(crate) fn has_faults(&self) -> bool {
+        self.log().has_faults
     }
 
     /// All counts so far.

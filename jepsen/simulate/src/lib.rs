@@ -6,7 +6,8 @@
 //! holds the nodes (`node` starts one), `faults` injects faults, `workload` has the clients, and
 //! `liveness` and `final_checks` check the cluster during and after faults. `receipts` compares every response
 //! with the `ground_truth`. `history` records and checks operations, `trace` records events
-//! as text and as one hash, and `shrink` minimizes a failing plan.
+//! as text and as one hash, and `shrink` minimizes a failing plan. `levels` is a scenario with its own
+//! workload and faults, whose clients use the real client library over `client_network`.
 //!
 //! Real sockets and processes are in `quorate-lab`, and argument parsing is in the command line.
 
@@ -19,6 +20,7 @@ mod history;
 mod idle_faults;
 mod invariants;
 mod lasting_faults;
+mod levels;
 mod liveness;
 mod message;
 mod node;

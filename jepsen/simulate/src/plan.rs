@@ -17,6 +17,7 @@ use crate::{concurrent_faults, lasting_faults};
 /// Inclusive bounds of the counts that a seed chooses.
 const NODES: (u64, u64) = (3, 7);
 const CLIENTS: (u64, u64) = (2, 20);
+const LEVELS_NODES_AND_CLIENTS: (u64, u64) = (3, 5);
 const FAULTS: (u64, u64) = (2, 24);
 const TOPOLOGY: (u64, u64) = (1, 12);
 const SPLITS: (u64, u64) = (1, 6);
@@ -56,11 +57,13 @@ pub enum Family {
     /// Three regions with WAN latency, one of which is partitioned at times, plus the faults of `Topology`.
     /// With even seeds, leaders hold read leases and clocks are skewed within the lease's bound.
     Regions,
+    /// The black-box check of how levels combine, which has its own workload and faults.
+    Levels,
 }
 
 impl Family {
     /// Every fault family.
-    pub const ALL: [Family; 8] = [
+    pub const ALL: [Family; 9] = [
         Family::All,
         Family::Calm,
         Family::Network,
@@ -69,6 +72,7 @@ impl Family {
         Family::Clocks,
         Family::Topology,
         Family::Regions,
+        Family::Levels,
     ];
 
     /// Looks up a family by name.
@@ -106,6 +110,7 @@ impl Family {
             Family::Clocks => "clocks",
             Family::Topology => "topology",
             Family::Regions => "regions",
+            Family::Levels => "levels",
         }
     }
 }
@@ -179,6 +184,8 @@ pub struct Plan {
     pub time: Duration,
     /// The workloads that clients run.
     pub workloads: Vec<Workload>,
+    /// Runs the scenario [`Family::Levels`] instead of `workloads` and `faults`.
+    pub checks_levels: bool,
     /// The faults to inject, ordered by start time.
     pub faults: Vec<ScheduledFault>,
     /// The configuration of nodes and clients.
@@ -212,11 +219,21 @@ impl Plan {
         let mut rng = SeededRng::new(seed ^ 0x71a1);
         // Draw everything in the same order regardless of the options, so that overriding one choice (as
         // shrinking does) leaves the others unchanged.
-        let nodes = between(&mut rng, NODES) as usize;
-        let clients = between(&mut rng, CLIENTS) as usize;
+        let checks_levels = options.family == Family::Levels;
+        let bounds = |usual| {
+            if checks_levels {
+                LEVELS_NODES_AND_CLIENTS
+            } else {
+                usual
+            }
+        };
+        let nodes = between(&mut rng, bounds(NODES)) as usize;
+        let clients = between(&mut rng, bounds(CLIENTS)) as usize;
         let pause_ms: u64 = one_of(&mut rng, &[20, 60, 150, 400]);
         let pause_max = Duration::from_millis(pause_ms.max(PAUSE_PER_CLIENT_MS * clients as u64));
-        let workloads = if options.workloads.is_empty() {
+        let workloads = if checks_levels {
+            Vec::new()
+        } else if options.workloads.is_empty() {
             // A workload without a client proves nothing.
             workloads(seed).into_iter().take(clients).collect()
         } else {
@@ -276,6 +293,7 @@ impl Plan {
             clients: options.clients.unwrap_or(clients),
             time,
             workloads,
+            checks_levels,
             faults: faults.into_iter().filter(|fault| fault.at < time).collect(),
             settings,
             thorough: options.thorough,

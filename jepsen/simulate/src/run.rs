@@ -3,6 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use quorate_client::simulate_in_thread;
 use quorate_raft::seed_thread;
 use quorate_types::planted::{Bugs, plant_in_thread};
 use tokio::time::Instant;
@@ -134,6 +135,7 @@ fn run_on_this_thread(plan: &Plan, handle: &RunHandle) -> Outcome {
         aborted_outcome(&trace, vec![Violation::other(message)])
     });
     seed_thread(None);
+    simulate_in_thread(None);
     plant_in_thread(Bugs::default());
     outcome
         .violations
@@ -150,25 +152,17 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
             return aborted_outcome(&trace, vec![Violation::other(problem)]);
         }
     };
-    let mut calls = 0;
-    let mut violations = match tokio::time::timeout(timeout, run_phases(&world)).await {
-        Ok(recorders) => {
-            calls = recorders.iter().map(Recorder::ok).sum();
-            recorders
-                .iter()
-                .flat_map(|it| it.check_history(&world))
-                .collect()
-        }
-        Err(_) => vec![Violation::other(format!(
-            "the run hung: not finished after {timeout:?}"
-        ))],
-    };
+    let checked = tokio::time::timeout(timeout, run_and_check(&world)).await;
+    let (calls, mut violations) = checked.unwrap_or_else(|_| {
+        let problem = format!("the run hung: not finished after {timeout:?}");
+        (0, vec![Violation::other(problem)])
+    });
     trace.mix_numbers(&world.disks_digest());
     let [moves, splits, merges] = world.change_counts();
     let is_manual = |it: &&ScheduledFault| matches!(it.fault, Fault::SplitRange { .. });
     let manual_splits = world.plan.faults.iter().filter(is_manual).count() as u64;
-    // The clients of that workload request splits too.
-    if !world.plan.workloads.contains(&Workload::Tokens) {
+    // The clients of these workloads request splits too.
+    if !world.plan.workloads.contains(&Workload::Tokens) && !world.plan.checks_levels {
         (manual_splits..splits).for_each(|_| world.reach(Situation::AutomaticSplit));
     }
     let situations = *world.situations.lock();
@@ -196,6 +190,19 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
         hash: trace.hash(),
         stats,
     }
+}
+
+/// Returns the number of successful calls, and the violations in their histories.
+async fn run_and_check(world: &SharedWorld) -> (u64, Vec<Violation>) {
+    if world.plan.checks_levels {
+        return Box::pin(crate::levels::run(world)).await;
+    }
+    let recorders = run_phases(world).await;
+    let violations = recorders.iter().flat_map(|it| it.check_history(world));
+    (
+        recorders.iter().map(Recorder::ok).sum(),
+        violations.collect(),
+    )
 }
 
 /// Runs the clients and faults, checks liveness, heals the cluster, and performs the final reads.

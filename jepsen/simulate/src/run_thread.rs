@@ -15,6 +15,8 @@ thread_local! {
     static WORKER: RefCell<Option<Sender<Job>>> = const { RefCell::new(None) };
 }
 
+/// A client and its server share one stack, on which a debug build keeps large futures.
+const STACK_BYTES: usize = 16 << 20;
 /// Rust's message for a panic during unwinding. The process aborts after it.
 const DOUBLE_PANIC_MESSAGE: &str = "panic in a destructor during cleanup";
 
@@ -113,7 +115,10 @@ pub fn run_isolated<T: Send + 'static>(task: impl FnOnce() -> T + Send + 'static
 /// Starts a thread that runs jobs in sequence until its sender is dropped.
 fn start_thread() -> Sender<Job> {
     let (sender, jobs) = mpsc::channel::<Job>();
-    std::thread::spawn(move || jobs.into_iter().for_each(|job| job()));
+    let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
+    thread
+        .spawn(move || jobs.into_iter().for_each(|job| job()))
+        .expect("failed to start a thread");
     sender
 }
 

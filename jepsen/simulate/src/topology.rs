@@ -209,13 +209,16 @@ impl World {
             return [0; 3];
         };
         let catalog = process.raft.catalog();
-        let ranges = self.ranges().into_iter().map(|(range, _)| range);
+        let keyspaces = catalog.keyspaces();
+        let ranges = keyspaces
+            .iter()
+            .flat_map(|it| it.all_ranges())
+            .map(|range| range.id);
         let counts = ranges.chain([RangeId::META]).map(|range| {
             let moves = catalog.moves(range);
             u64::from(moves.count) - u64::from(moves.current.is_some())
         });
         // A split allocates two range IDs and adds one range. A merge allocates one and removes one.
-        let keyspaces = catalog.keyspaces();
         let initial = keyspaces.iter().map(|keyspace| {
             let partitioning = &keyspace.options.partitioning;
             partitioning.intervals(keyspace.id).len() as u64

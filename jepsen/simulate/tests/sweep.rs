@@ -4,19 +4,22 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 use quorate_seeds::seeds;
-use quorate_simulate::{Options, Outcome, Plan, RunHandle, run};
+use quorate_simulate::{Family, Options, Outcome, Plan, RunHandle, run};
 
 fn run_seed(seed: u64, options: &Options) -> Outcome {
     let plan = Plan::from_seed(seed, options);
     run(&plan, &RunHandle::new(false))
 }
 
-#[test]
-fn seeds_find_no_violations() {
+fn sweep(family: Family) {
+    let options = Options {
+        family,
+        ..Options::default()
+    };
     let mut failed = Vec::new();
     for seed in seeds(3) {
         let started = std::time::Instant::now();
-        let outcome = run_seed(seed, &Options::default());
+        let outcome = run_seed(seed, &options);
         println!(
             "seed {seed}: {:?} in {:?}",
             outcome.stats,
@@ -29,8 +32,19 @@ fn seeds_find_no_violations() {
     }
     assert!(
         failed.is_empty(),
-        "seeds {failed:?} fail; `quorate simulate --seeds N` replays one"
+        "seeds {failed:?} fail; `quorate simulate --scenario {} --seeds N` replays one",
+        family.name()
     );
+}
+
+#[test]
+fn seeds_find_no_violations() {
+    sweep(Family::All);
+}
+
+#[test]
+fn levels_combine_as_documented() {
+    sweep(Family::Levels);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::repository::{lines_of, manifest, manifest_paths, relative, report, rust_files};
 
 /// The workspace crates that each crate may depend on, except in tests.
-const MAY_DEPEND_ON: [(&str, &[&str]); 21] = [
+const MAY_DEPEND_ON: [(&str, &[&str]); 22] = [
     ("quorate-types", &[]),
     ("quorate-allocator", &[]),
     ("quorate-documents", &[]),
@@ -109,12 +109,17 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 21] = [
     ("quorate-bench", &["quorate-types", "quorate-client"]),
     ("quorate-jepsen", &[]),
     (
+        "quorate-levels",
+        &["quorate-types", "quorate-client", "quorate-jepsen"],
+    ),
+    (
         "quorate-lab",
         &[
             "quorate-types",
             "quorate-proto",
             "quorate-client",
             "quorate-jepsen",
+            "quorate-levels",
         ],
     ),
     (
@@ -131,6 +136,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 21] = [
             "quorate-server",
             "quorate-client",
             "quorate-jepsen",
+            "quorate-levels",
         ],
     ),
     (

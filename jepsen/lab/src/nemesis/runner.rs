@@ -128,6 +128,7 @@ impl NemesisRunner {
             .lock()
             .expect("lock is not poisoned")
             .push(start);
+        self.context.recorder.announce_fault();
         let ids = self.ids();
         match self.nemesis {
             Nemesis::Halves => {

@@ -16,6 +16,7 @@ mod index;
 mod keys;
 mod ladders;
 mod lease_lock;
+mod levels;
 mod lock;
 mod mixed;
 mod register;
@@ -77,6 +78,8 @@ pub enum WorkloadKind {
     FenceControl,
     /// Writes and reads with ladders, whose receipts must be accurate.
     Ladders,
+    /// Every operation at every level on the same keys, with lost responses, splits and moves.
+    Levels,
     /// A list protected by a lock with leases and fencing tokens.
     Lock,
     /// Negative control for `Lock`: omits the fencing tokens.
@@ -97,7 +100,7 @@ pub enum WorkloadKind {
 
 impl WorkloadKind {
     /// All workloads.
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 25] = [
         Self::Register,
         Self::Append,
         Self::Batch,
@@ -114,6 +117,7 @@ impl WorkloadKind {
         Self::Fence,
         Self::FenceControl,
         Self::Ladders,
+        Self::Levels,
         Self::Lock,
         Self::LockControl,
         Self::LeaseLock,
@@ -143,6 +147,7 @@ impl WorkloadKind {
             Self::Fence => "fence",
             Self::FenceControl => "fence-control",
             Self::Ladders => "ladders",
+            Self::Levels => "levels",
             Self::Lock => "lock",
             Self::LockControl => "lock-control",
             Self::LeaseLock => "lease-lock",
@@ -176,6 +181,7 @@ impl WorkloadKind {
             | Self::Siblings
             | Self::Mixed
             | Self::Fence
+            | Self::Levels
             | Self::Ladders
             | Self::Lock
             | Self::LeaseLock
@@ -201,6 +207,7 @@ impl WorkloadKind {
             Self::Mixed
             | Self::Fence
             | Self::FenceControl
+            | Self::Levels
             | Self::Ladders
             | Self::Lock
             | Self::LockControl
@@ -236,7 +243,8 @@ impl WorkloadKind {
             | Self::Watch
             | Self::WatchControl
             | Self::Index
-            | Self::IndexControl => None,
+            | Self::IndexControl
+            | Self::Levels => None,
         }
     }
 
@@ -260,6 +268,7 @@ impl WorkloadKind {
             Self::Mixed
             | Self::Fence
             | Self::FenceControl
+            | Self::Levels
             | Self::Ladders
             | Self::Lock
             | Self::LockControl
@@ -291,9 +300,12 @@ impl WorkloadKind {
             Self::Sessions | Self::SessionsControl if eventual => &[Mode::Mixed],
             Self::Sessions | Self::SessionsControl => &[Mode::Mixed, Mode::Strong],
             Self::Siblings => &[Mode::Mixed, Mode::Eventual],
-            Self::Counter | Self::Mixed | Self::Fence | Self::FenceControl | Self::Ladders => {
-                &[Mode::Mixed]
-            }
+            Self::Counter
+            | Self::Mixed
+            | Self::Fence
+            | Self::FenceControl
+            | Self::Levels
+            | Self::Ladders => &[Mode::Mixed],
         }
     }
 
@@ -391,6 +403,7 @@ impl WorkloadKind {
                 | Self::Mixed
                 | Self::Fence
                 | Self::FenceControl
+                | Self::Levels
                 | Self::Ladders
                 | Self::Lock
                 | Self::LockControl
@@ -417,7 +430,8 @@ impl WorkloadKind {
                 | Self::Lock
                 | Self::LockControl
                 | Self::LeaseLock
-                | Self::LeaseLockControl => defaults.partitioning,
+                | Self::LeaseLockControl
+                | Self::Levels => defaults.partitioning,
                 Self::Register
                 | Self::Set
                 | Self::Counter
@@ -436,6 +450,11 @@ impl WorkloadKind {
                 | Self::IndexControl => Partitioning::Hash(2),
             },
             replication,
+            history: if self == Self::Levels {
+                quorate_levels::HISTORY
+            } else {
+                defaults.history
+            },
             ..defaults
         })
     }
@@ -471,6 +490,7 @@ impl WorkloadKind {
             Self::Index => Arc::new(index::Index::new(level, false)),
             Self::IndexControl => Arc::new(index::Index::new(level, true)),
             Self::Ladders => Arc::new(ladders::Ladders::default()),
+            Self::Levels => Arc::new(levels::Levels::new()),
         };
         Ok(match &options.foreign {
             Some(store) => Arc::new(foreign::Foreign::new(store.clone(), self, native.model())),

@@ -31,7 +31,7 @@ const RESULTS_MAX_BYTES: u64 = 64 << 20;
   quorate jepsen run --node './store serve' --client './store speak' --nemesis halves,kill
 
 Workloads: register, append, batch, bank, set, counter, sessions, bounded, expiring, siblings,
-mixed, fence, ladders, lock, lease-lock, watch, index. The workloads sessions-control,
+mixed, fence, ladders, levels, lock, lease-lock, watch, index. The workloads sessions-control,
 fence-control, lock-control, lease-lock-control, watch-control, bank-control and index-control
 violate their guarantee on purpose, and the checker must detect that.
 

@@ -1,0 +1,330 @@
+//! The scenario `levels`: runs the workload of `quorate-levels` through the real client library and gRPC
+//! services, and checks it with the black-box checker.
+//!
+//! Several guarantees hold only at a certain health, so faults come in episodes that do not overlap.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{join, join_all};
+use parking_lot::Mutex;
+use quorate_client::{Client, ClientOptions, simulate_in_thread};
+use quorate_cluster::transport::FaultRates;
+use quorate_cluster::version::CLUSTER_VERSION;
+use quorate_jepsen::Budget;
+use quorate_jepsen::levels::{Call, Health, Period, violations};
+use quorate_levels::{HISTORY, Harness, Keyspace, Worker, Workload};
+use quorate_storage::disk::sim::SeededRng;
+use quorate_types::chain;
+use tokio::time::{Instant, sleep};
+
+use crate::client_network::ClientNetwork;
+use crate::history::Violation;
+use crate::node::node_id;
+use crate::plan::one_of;
+use crate::situations::Situation;
+use crate::world::SharedWorld;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time that a cluster gets to notice a failure or a recovery, and to elect leaders.
+const SETTLE_TIME: Duration = Duration::from_secs(4);
+/// The time after the last fault in which all writes must reach all replicas.
+const CONVERGENCE_TIME: Duration = Duration::from_secs(15);
+/// Longer than a watch may stay at an isolated node.
+const ISOLATION_TIME: Duration = Duration::from_secs(13);
+/// Old versions are collected in steps, within this time after they have left the history.
+const COLLECTION_DELAY: Duration = Duration::from_secs(17);
+/// A burst ends after this many steps of each worker, or after `BURST_TIME_MAX`.
+const BURST_STEPS: usize = 8;
+const BURST_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// The simulated cluster, as the workload sees it.
+struct Cluster {
+    world: SharedWorld,
+    period: Mutex<Period>,
+    calls: Mutex<Vec<Call>>,
+}
+
+fn address(node: u64) -> String {
+    format!("node{node}:7450")
+}
+
+fn connect(nodes: &[u64], timeout: Duration) -> Client {
+    let endpoints = nodes.iter().copied().map(address).collect();
+    Client::connect(ClientOptions {
+        endpoints,
+        timeout,
+        ..ClientOptions::default()
+    })
+    .expect("the options are valid")
+}
+
+impl Harness for Cluster {
+    fn nodes(&self) -> Vec<u64> {
+        self.world.all().map(|at| node_id(at).0).collect()
+    }
+
+    fn connect(&self, nodes: &[u64]) -> Client {
+        connect(nodes, CALL_TIMEOUT)
+    }
+
+    fn period(&self) -> Period {
+        *self.period.lock()
+    }
+
+    fn begin(&self, _: &Call) {}
+
+    fn end(&self, call: Call) {
+        self.world.trace.line(|| format!("call {call}"));
+        self.world.reach_if(
+            call.failure.is_none() && !call.writes.is_empty(),
+            Situation::WriteAcknowledged,
+        );
+        self.calls.lock().push(call);
+    }
+}
+
+struct Run {
+    world: SharedWorld,
+    cluster: Arc<Cluster>,
+    network: ClientNetwork,
+    workload: Arc<Workload>,
+    workers: Vec<Worker>,
+    rng: SeededRng,
+}
+
+/// Runs the scenario. Returns the number of successful calls, and the violations.
+pub(crate) async fn run(world: &SharedWorld) -> (u64, Vec<Violation>) {
+    let mut rng = SeededRng::new(world.plan.execution_seed ^ 0x1e7e);
+    let network = ClientNetwork::new(rng.next_u64(), world.clock(0));
+    simulate_in_thread(Some(Arc::new(network.clone())));
+    let cluster = Arc::new(Cluster {
+        world: world.clone(),
+        period: Mutex::default(),
+        calls: Mutex::default(),
+    });
+    let workload = Arc::new(Workload::new(&[one_of(&mut rng, &Keyspace::OPTIONAL)]));
+    let mut run = Run {
+        world: world.clone(),
+        cluster,
+        network,
+        workload,
+        workers: Vec::new(),
+        rng,
+    };
+    if let Err(problem) = run.episodes().await {
+        world.report_violation(problem);
+    }
+    world
+        .all()
+        .for_each(|at| run.network.close(&address(node_id(at).0)));
+    let calls = run.cluster.calls.lock();
+    let found = violations(&calls, &mut Budget::unbounded()).expect("the budget has no limit");
+    let found = found.iter().map(|it| {
+        let calls: Vec<_> = it.calls.iter().map(ToString::to_string).collect();
+        Violation::other(format!(
+            "{}: {}\n    {}",
+            it.guarantee.name(),
+            it.summary,
+            calls.join("\n    ")
+        ))
+    });
+    (
+        calls.iter().filter(|it| it.failure.is_none()).count() as u64,
+        found.collect(),
+    )
+}
+
+impl Run {
+    async fn episodes(&mut self) -> Result<(), String> {
+        self.heal().await?;
+        let client = connect(&self.cluster.nodes(), PREPARE_TIMEOUT);
+        let is_upgraded = |at| {
+            self.world
+                .process(at)
+                .is_some_and(|it| it.raft.catalog().cluster_version() == CLUSTER_VERSION)
+        };
+        self.world
+            .eventually(
+                "all nodes use the newest cluster version",
+                PREPARE_TIMEOUT,
+                || self.world.all().all(is_upgraded),
+            )
+            .await?;
+        let prepared = self.workload.prepare(&client).await;
+        prepared.map_err(|error| format!("failed to prepare the workload: {}", chain(&error)))?;
+        self.workers = (0..self.world.plan.clients)
+            .map(|_| self.worker())
+            .collect();
+        sleep(Duration::from_secs(1)).await;
+        self.enter(Health::Healthy);
+        self.burst().await;
+        self.burst().await;
+        let node = self.rng.below(self.world.len() as u64) as usize;
+        self.world.count_fault();
+        match self.rng.below(8) {
+            0 => self.idle_then_minority(node).await,
+            1 | 2 => self.isolate(node).await,
+            3 | 4 => self.stop(node).await,
+            5 => self.delay(node).await,
+            _ => self.disrupt().await?,
+        }
+        self.heal().await?;
+        let healed = Instant::now();
+        self.burst().await;
+        tokio::time::sleep_until(healed + CONVERGENCE_TIME).await;
+        self.enter(Health::Healthy);
+        self.burst().await;
+        sleep(SETTLE_TIME).await;
+        self.enter(Health::Converged);
+        self.worker().final_reads().await;
+        Ok(())
+    }
+
+    fn worker(&mut self) -> Worker {
+        Worker::new(
+            self.workload.clone(),
+            self.cluster.clone(),
+            self.rng.next_u64(),
+        )
+    }
+
+    fn enter(&self, health: Health) {
+        self.world
+            .trace
+            .line(|| format!("the cluster is {health:?}"));
+        let mut period = self.cluster.period.lock();
+        *period = Period {
+            number: period.number + 1,
+            health,
+        };
+    }
+
+    /// Ends all faults. Gives each node another latency, so that replicas lag behind each other.
+    async fn heal(&mut self) -> Result<(), String> {
+        self.enter(Health::Faulty);
+        self.world.heal_all().await;
+        for at in self.world.all() {
+            let process = self.world.process(at).ok_or("a node failed to start")?;
+            let handler =
+                quorate_server::grpc_handler(&process.gateway).map_err(|error| chain(&error))?;
+            self.network
+                .listen(address(node_id(at).0), handler, process.alive);
+            self.world.delay_inbound(
+                at,
+                Duration::from_millis(one_of(&mut self.rng, &[0, 0, 2, 8])),
+            );
+        }
+        Ok(())
+    }
+
+    fn crash(&mut self, at: usize) {
+        self.network.close(&address(node_id(at).0));
+        if self.rng.percent(50) {
+            self.world.kill(at);
+        } else {
+            self.world.cut_power(at);
+        }
+    }
+
+    fn partition(&self, is_left: impl Fn(usize) -> bool) {
+        for (from, to) in self
+            .world
+            .links_where(|from, to| is_left(from) != is_left(to))
+        {
+            self.world.network.block(node_id(from), node_id(to));
+        }
+    }
+
+    /// Runs all workers concurrently, while a range splits, merges or moves.
+    async fn burst(&mut self) {
+        let deadline = Instant::now() + BURST_TIME_MAX;
+        let pause = Duration::from_millis(one_of(&mut self.rng, &[1, 20, 80]));
+        let mut operator = self.worker();
+        let load = self.workers.iter_mut().map(async |worker| {
+            for _ in (0..BURST_STEPS).take_while(|_| Instant::now() < deadline) {
+                worker.step().await;
+                sleep(pause).await;
+            }
+        });
+        let change = async {
+            sleep(pause * 2).await;
+            operator.change_ranges().await;
+        };
+        join(join_all(load), change).await;
+    }
+
+    /// Leaves some ranges idle for longer than the history, and then stops all nodes but one.
+    async fn idle_then_minority(&mut self, survivor: usize) {
+        let (mut worker, deadline) = (self.worker(), Instant::now() + HISTORY + COLLECTION_DELAY);
+        while Instant::now() < deadline {
+            worker.step().await;
+            sleep(Duration::from_secs(1)).await;
+        }
+        self.burst().await;
+        self.enter(Health::Faulty);
+        for at in self.world.all().filter(|at| *at != survivor) {
+            self.crash(at);
+        }
+        worker.weak_scans(node_id(survivor).0).await;
+        self.burst().await;
+    }
+
+    /// Partitions a node that has a watch from all others. Clients still reach it.
+    async fn isolate(&mut self, at: usize) {
+        let (node, other) = (node_id(at).0, node_id((at + 1) % self.world.len()).0);
+        let watch = self.worker().watch_at(node, ISOLATION_TIME);
+        let load = async {
+            sleep(Duration::from_millis(300)).await;
+            self.partition(|it| it == at);
+            self.enter(Health::Isolated(node));
+            self.burst().await;
+            self.worker().long_session(node, other).await;
+            self.burst().await;
+        };
+        join(watch, load).await;
+    }
+
+    async fn stop(&mut self, at: usize) {
+        self.enter(Health::Faulty);
+        self.crash(at);
+        sleep(SETTLE_TIME).await;
+        self.enter(Health::NodeDown);
+        self.workers.iter_mut().for_each(Worker::end_sessions);
+        self.burst().await;
+        self.burst().await;
+    }
+
+    /// Makes a node late. It is still reachable, so the cluster counts as healthy.
+    async fn delay(&mut self, at: usize) {
+        self.world.delay_inbound(at, Duration::from_millis(60));
+        self.burst().await;
+    }
+
+    /// Loses messages, and partitions and crashes nodes while requests are in flight.
+    async fn disrupt(&mut self) -> Result<(), String> {
+        for _ in 0..2 {
+            self.heal().await?;
+            let lost_per_mille = one_of(&mut self.rng, &[0, 10, 50]);
+            self.world.set_fault_rates(FaultRates {
+                lost_per_mille,
+                ..FaultRates::default()
+            });
+            let (world, sides) = (self.world.clone(), self.rng.next_u64());
+            let victim = self.rng.below(2 * world.len() as u64) as usize;
+            let delay = Duration::from_millis(self.rng.below(200));
+            let faults = async {
+                sleep(delay).await;
+                if victim < world.len() {
+                    world.cut_power(victim);
+                }
+                let links =
+                    world.links_where(|from, to| ((sides >> from) ^ (sides >> to)) & 1 == 1);
+                world.block_for(links, delay * 10).await;
+            };
+            join(self.burst(), faults).await;
+        }
+        Ok(())
+    }
+}
