@@ -1,5 +1,7 @@
 //! The commands, flags, exit codes and JSON fields of past releases still exist.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use super::run_script;
@@ -80,9 +82,13 @@ fn lists(help: &str, flag: &str) -> bool {
 
 /// Each line of `surface.txt` is `COMMAND: FLAG…`.
 #[tokio::test]
-async fn all_commands_and_flags_of_release_2_are_accepted() {
+async fn all_commands_and_flags_of_releases_2_and_3_are_accepted() {
     let mut missing = Vec::new();
-    for line in include_str!("release-2/surface.txt").lines() {
+    let surfaces = [
+        include_str!("release-2/surface.txt"),
+        include_str!("release-3/surface.txt"),
+    ];
+    for line in BTreeSet::from_iter(surfaces.into_iter().flat_map(str::lines)) {
         let (command, flags) = line.split_once(':').unwrap();
         let shown = help(command, None).await;
         if shown.code != 0 {

@@ -1,7 +1,8 @@
 //! Data directories and backups written by past releases return the same answers today.
 //!
 //! `stopped.tar.gz` is the directory of a three-node `quorate dev` cluster after SIGTERM, and
-//! `killed.tar.gz` after SIGKILL. `backup.tar.gz` is a backup of the same cluster.
+//! `killed.tar.gz` after SIGKILL. `backup.tar.gz` is a backup of the same cluster. The larger
+//! archives of release 3 use xz, and its script `print-key` prints the key of their secrets.
 //!
 //! `backup-conflicts.tar.gz` is a backup with two passes of another cluster, made by release 2 after:
 //!
@@ -18,7 +19,7 @@
 
 use std::process::Command;
 
-use tempfile::TempDir;
+use tempfile::{NamedTempFile, TempDir};
 
 use super::{connect, fixture, run_script};
 use crate::etcd::servers::{Server, start_in, start_quorate};
@@ -26,13 +27,22 @@ use crate::harness::{READY_TIMEOUT, quorate_command, run_to_completion, wait_unt
 
 fn unpack(release: &str, archive: &str) -> TempDir {
     let directory = tempfile::tempdir().unwrap();
+    let paths = ["gz", "xz"].map(|format| fixture(&format!("{release}/{archive}.tar.{format}")));
     let output = Command::new("tar")
-        .args(["--no-same-owner", "-xzf"])
-        .arg(fixture(&format!("{release}/{archive}.tar.gz")))
+        .args(["--no-same-owner", "-xf"])
+        .arg(paths.iter().find(|path| path.exists()).unwrap())
         .current_dir(directory.path())
         .output()
         .expect("failed to run tar");
     assert!(output.status.success(), "{output:?}");
+    let print_key = fixture(&format!("{release}/print-key"));
+    if print_key.exists() {
+        let key = Command::new("sh").arg(print_key).output().unwrap().stdout;
+        // A temporary file is private to its owner.
+        let file = NamedTempFile::new_in(&directory).unwrap();
+        std::fs::write(&file, key).unwrap();
+        file.persist(directory.path().join("secret-keys")).unwrap();
+    }
     directory
 }
 
@@ -83,14 +93,35 @@ async fn a_killed_cluster_of_release_2_opens() {
 }
 
 #[tokio::test]
-async fn a_backup_of_release_2_is_restored() {
-    let (backup, cluster) = (unpack("release-2", "backup"), start_quorate());
+async fn a_stopped_cluster_of_release_3_opens() {
+    check_data("release-3", "stopped").await;
+}
+
+#[tokio::test]
+async fn a_killed_cluster_of_release_3_opens() {
+    check_data("release-3", "killed").await;
+}
+
+async fn check_backup(release: &str) {
+    let directory = unpack(release, "backup");
+    let backup = directory.path().join("backup");
+    let cluster = start_in(directory, 3);
     let mut command = quorate_command();
     command.args(["backup", "restore"]);
-    connect(command.arg(backup.path().join("backup")), &cluster);
+    connect(command.arg(backup), &cluster);
     let ran = run_to_completion(command, b"").await;
     assert_eq!(ran.code, 0, "{ran:?}");
-    check_answers("release-2", &cluster).await;
+    check_answers(release, &cluster).await;
+}
+
+#[tokio::test]
+async fn a_backup_of_release_2_is_restored() {
+    check_backup("release-2").await;
+}
+
+#[tokio::test]
+async fn a_backup_of_release_3_is_restored() {
+    check_backup("release-3").await;
 }
 
 #[tokio::test]

@@ -1,4 +1,5 @@
-//! The client examples of release 2, unchanged. They only have to compile.
+//! The client examples of release 2, unchanged. They only have to compile. Those of release 3 use the
+//! same items.
 
 #![allow(dead_code, reason = "compiled, but never called")]
 

@@ -192,12 +192,15 @@ pub fn start_nodes(nodes: usize) -> Server {
 }
 
 /// Starts `quorate dev` on free ports with the data directory `dir/data`, which may already exist.
+/// If there is a file `dir/secret-keys`, the nodes encrypt secrets with it.
 pub fn start_in(dir: TempDir, nodes: usize) -> Server {
     // `--port 0` would reuse the ports that an existing data directory has recorded.
     let port = free_block(u16::try_from(nodes * 2).unwrap()).unwrap();
     let ready = dir.path().join("ready.json");
     let log = std::fs::File::create(dir.path().join("log")).unwrap();
+    let keys = Some(dir.path().join("secret-keys")).filter(|path| path.exists());
     let mut child = Command::new(env!("CARGO_BIN_EXE_quorate"))
+        .envs(keys.map(|path| ("QUORATE_SECRET_KEYS", path)))
         .args(["dev", "--nodes", &nodes.to_string(), "--etcd-port", "0"])
         .args(["--port", &port.to_string()])
         .arg("--dir")
