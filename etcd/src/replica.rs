@@ -92,6 +92,8 @@ pub(super) async fn serve(
         Call::Range(request) | Call::Page(request) => {
             if !request.serializable {
                 group.read_barrier(deadline).await?;
+            } else if group.is_filling() {
+                return Err(Unserved::Elsewhere { hint: None });
             }
             let (answer, bytes_max) = match call {
                 Call::Page(_) => (RangeResponseBuilder::page(request), PAGE_BYTES),
@@ -218,6 +220,8 @@ async fn read_state(
 ) -> Result<(i64, Answer), Unserved> {
     if query.linearizable {
         group.read_barrier(deadline).await?;
+    } else if group.is_filling() {
+        return Err(Unserved::Elsewhere { hint: None });
     }
     let state = group.etcd(|revisions| {
         let timestamp = match query.revision {

@@ -67,15 +67,15 @@ impl Gateway {
             ReadRequirement::Level(ReadLevel::Linearizable, _) => {
                 self.confirm_read(group, key, timing, deadline).await
             }
+            ReadRequirement::Level(..) if group.is_filling() => {
+                Err(AttemptError::Redirect { hint: None })
+            }
             ReadRequirement::Level(ReadLevel::Bounded(age), wanted) => {
                 await_closed(group, wanted, deadline).await?;
                 self.await_bounded_staleness(group, key, age, timing, deadline)
                     .await
             }
             ReadRequirement::Level(ReadLevel::Session | ReadLevel::Stale, wanted) => {
-                if group.closed() == Revision::ZERO && self.has_ancestors(group) {
-                    return Err(AttemptError::Redirect { hint: None });
-                }
                 await_closed(group, wanted, deadline).await?;
                 Ok(self.newest_snapshot(group, timing.confirmed()))
             }
@@ -119,13 +119,6 @@ impl Gateway {
             missing: String::new(),
             by_lease,
         })
-    }
-
-    /// Whether the range has ancestors. If so, a replica without any state has yet to receive their data.
-    fn has_ancestors(&self, group: &Group) -> bool {
-        let catalog = self.node().catalog();
-        let found = catalog.range(group.range_id());
-        found.is_some_and(|(_, range)| !range.lineage.ancestors.is_empty())
     }
 
     #[boxed_future]

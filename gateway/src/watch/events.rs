@@ -217,7 +217,7 @@ impl Gateway {
                 first: Revision(restore.ended.0 + 1),
             });
         }
-        let group = self.node().group(range.id);
+        let group = self.node().group(range.id).filter(|it| !it.is_filling());
         let group = group.ok_or(GatewayError::RangeMoved { range: range.id })?;
         self.local_events(&group, (keyspace, range), request, until)
             .await

@@ -7,6 +7,7 @@ mod closed_timestamp;
 pub(crate) mod committed_view;
 pub(crate) mod delegated_snapshots;
 mod faulty_leases;
+mod filling;
 mod flush_ahead;
 mod leader_calls;
 pub(crate) mod leadership;
@@ -199,6 +200,8 @@ pub struct Group {
     pub(crate) is_closing: AtomicBool,
     /// Caches [`Group::has_applied_own_addition`].
     pub(crate) is_addition_applied: AtomicBool,
+    /// The leader's commit index when this replica was still empty; see [`Group::is_filling`].
+    pub(crate) fill_index: AtomicU64,
     /// The range's options according to the catalog, if they contain a quota.
     pub(crate) limited_options: Mutex<Option<Box<RangeOptions>>>,
     /// Where the leader's requests come from.

@@ -57,6 +57,7 @@ pub(super) fn failure(problem: &str) -> Body {
 pub(super) async fn serve_append(append: QueuedAppend) -> (u64, u64, Body) {
     let range = append.group.range.0;
     let committed = append.request.committed.map_or(0, |id| id.index);
+    append.group.record_leader_commit(committed);
     let body = match append_from_wire(append.request) {
         Ok(request) => match append.group.raft.append_entries(request).await {
             Ok(response) => Body::AppendResponse(wire::AppendResponse {

@@ -728,6 +728,7 @@ impl Inner {
             lease: ReadLeaseState::new(self.options.read_lease),
             gate: WriteGate::default(),
             is_addition_applied: AtomicBool::new(false),
+            fill_index: AtomicU64::new(0),
             limited_options: Mutex::new(view.range(range).and_then(|(keyspace, _)| {
                 crate::group::new_quotas::if_limited(&self.range_options(view, keyspace))
             })),
