@@ -5,7 +5,9 @@ use std::sync::Arc;
 use quorate_eventual::EventualNode;
 use quorate_raft::RaftNode;
 
-use crate::background::{clock_check, eviction, foreign_leases, indexes, transactions};
+use crate::background::{
+    clock_check, eviction, foreign_leases, idle_ranges, indexes, transactions,
+};
 use crate::gateway::{Gateway, GatewayOptions};
 use crate::server::peer::{self, PeerHandlers};
 
@@ -24,6 +26,7 @@ impl Gateway {
         tokio::spawn(clock_check::run(gateway.downgrade()));
         tokio::spawn(foreign_leases::run(gateway.downgrade()));
         tokio::spawn(transactions::run(gateway.downgrade()));
+        tokio::spawn(idle_ranges::run(gateway.downgrade()));
         tokio::spawn(indexes::run(gateway.downgrade()));
         tokio::spawn(eviction::run(gateway.downgrade()));
         gateway

@@ -324,7 +324,10 @@ impl Reader {
             let is_eventual = matches!(response_receipt.level, Some(Level::Eventual { .. }));
             // Ranges that were never written report revision 0, which in a request means "latest".
             let revision = at.max(Revision(1));
-            let revision = (self.keeps_history(keyspace) && !is_eventual).then_some(revision);
+            // A weak scan of written ranges reports 0 if they have no revision in common.
+            let is_snapshot =
+                !is_eventual && (!at.is_none() || response_receipt.revision.is_none());
+            let revision = (self.keeps_history(keyspace) && is_snapshot).then_some(revision);
             receipt
                 .reads
                 .push(KeyspaceRead::new(keyspace, revision, response_receipt));

@@ -1,9 +1,11 @@
 //! The gateway's background tasks: lease cleanup across ranges, transaction recovery, index builds, cache
-//! eviction, the clock check, and the metric for the recommended number of nodes.
+//! eviction, the closed timestamps of idle ranges, the clock check, and the metric for the recommended number
+//! of nodes.
 
 pub(crate) mod clock_check;
 pub(crate) mod eviction;
 pub(crate) mod foreign_leases;
+pub(crate) mod idle_ranges;
 pub(crate) mod indexes;
 mod nodes_wanted;
 pub(crate) mod transactions;

@@ -351,7 +351,9 @@ impl Gateway {
             ..v1::AggregateResponse::default()
         };
         for (response, (range, piece)) in try_join_all(requests).await?.into_iter().zip(pieces) {
-            page.at_revision = response.at_revision;
+            if ranges.len() == 1 {
+                page.at_revision = response.at_revision;
+            }
             page.keys_with_siblings += response.keys_with_siblings;
             receipts.extend(response.receipt);
             response

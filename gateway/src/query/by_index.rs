@@ -190,7 +190,9 @@ impl Gateway {
         let (mut sources, mut receipts, mut heads) = (Vec::new(), Vec::new(), BinaryHeap::new());
         while let Some(first) = first_pages.try_next().await? {
             let (source_index, mut first) = (sources.len(), surplus.count(first));
-            at = at.or(Some(Revision(first.at_revision)).filter(|at| !at.is_none()));
+            if ranges.len() == 1 {
+                at = at.or(Some(Revision(first.at_revision)).filter(|at| !at.is_none()));
+            }
             receipts.extend(first.receipt.take());
             let source = Source::from_page(first, ranges[source_index].id)?;
             heads.extend(source.head().map(|head| Reverse((head, source_index))));

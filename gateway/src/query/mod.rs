@@ -37,7 +37,7 @@ impl Gateway {
             return Err(no_history(scan));
         }
         match at {
-            None if ranges.len() > 1 => self.snapshot(scan, ranges).await.map(Some),
+            None if ranges.len() > 1 => self.snapshot(scan, ranges).await,
             chosen => Ok(chosen),
         }
     }

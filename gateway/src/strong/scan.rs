@@ -5,6 +5,9 @@
 //! the session has seen. Each range closes the revision before it is read. The page token carries the
 //! revision, so later pages belong to the same snapshot, through any gateway. Keyspaces without history have
 //! no snapshots: they serve one page of one range, or stale pages.
+//!
+//! If ranges without a majority leave no revision that all can read, a weak scan reads the
+//! newest state of each range, and reports revision 0.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +19,7 @@ use quorate_cluster::version::LINEARIZABLE_SCANS_VERSION;
 use quorate_proto::v1;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{
-    Mode, Operation, Partitioning, ReadLevel, Revision, Timestamp, boxed_future, prefix_end,
+    Mode, Operation, Partitioning, ReadLevel, Reason, Revision, Timestamp, boxed_future, prefix_end,
 };
 use tokio::time::Instant;
 
@@ -38,8 +41,11 @@ use crate::strong::surplus::Surplus;
 pub(crate) const RANGE_CONCURRENCY_MAX: usize = 64;
 /// Maximum number of additional key intervals that one snapshot may cover.
 const SNAPSHOT_INTERVALS_MAX: usize = 256;
-/// How long a stale scan waits for its ranges to agree on a recent revision.
+/// How long a weak scan waits for its ranges to agree on a recent revision.
 const STALE_AGREE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// A session scan involves no leader if its ranges' closed timestamps are at most this far apart.
+const SESSION_SPREAD_MAX: Duration = Duration::from_secs(1);
 
 /// Rows gathered for one page, and whether there are more.
 struct PageRows {
@@ -215,7 +221,7 @@ impl Gateway {
         }
         let at = match at {
             None if ranges.len() > 1 && scan.keeps_history() && !scan.is_eventual() => {
-                Some(self.snapshot(scan, &ranges).await?)
+                self.snapshot(scan, &ranges).await?
             }
             chosen => chosen,
         };
@@ -234,17 +240,18 @@ impl Gateway {
         Ok(page_rows)
     }
 
-    /// The revision at which all ranges are read.
+    /// The revision at which all ranges are read; `None`: there is none, and the level does not require one.
     pub(crate) async fn snapshot(
         &self,
         scan: &Scan<'_>,
         ranges: &[&RangeView],
-    ) -> Result<Revision, GatewayError> {
+    ) -> Result<Option<Revision>, GatewayError> {
         if self.verifies_snapshot(scan) {
             self.await_session_writes(scan, ranges).await?;
             return self
                 .linearizable_revision(ranges, scan.context.deadline)
-                .await;
+                .await
+                .map(Some);
         }
         let revisions = self.query_read_revisions(scan, ranges).await?;
         let newest = revisions.iter().copied().max().unwrap_or(Revision::ZERO);
@@ -260,31 +267,61 @@ impl Gateway {
         };
         let oldest = oldest.max(wanted.unwrap_or(Revision::ZERO));
         match scan.level {
-            ReadLevel::Linearizable => Ok(newest),
-            ReadLevel::Session => Ok(oldest),
+            ReadLevel::Linearizable => Ok(Some(newest)),
             ReadLevel::Bounded(age) => {
                 // Each range was fresh enough when asked, but those asked first may no longer be.
                 let now = self.node().now();
                 let allowed = age.saturating_sub(self.node().clock_uncertainty());
                 if allowed.is_zero() {
                     // No clock can show that an older state is fresh enough.
-                    return Ok(newest.max(oldest));
+                    return Ok(Some(newest.max(oldest)));
                 }
                 let lower_bound = Revision(now.saturating_sub(allowed / 2).0);
-                let fresh = now.saturating_duration_since(Timestamp(oldest.0)) <= allowed;
-                Ok(if fresh {
+                let oldest_age = now.saturating_duration_since(Timestamp(oldest.0));
+                let at = if oldest_age <= allowed {
                     oldest
                 } else {
                     lower_bound.max(oldest)
-                })
+                };
+                // The bound may be longer than the history.
+                let spread = Duration::from_micros(newest.0.saturating_sub(at.0));
+                if spread > scan.keyspace.options.history / 2 {
+                    return Ok(self.readable_revision(scan, ranges, at, newest).await);
+                }
+                Ok(Some(at))
             }
-            ReadLevel::Stale | ReadLevel::Eventual(_) => {
-                Ok(if self.try_close_all(scan, ranges, newest).await {
-                    newest
-                } else {
-                    oldest
-                })
-            }
+            _ if revisions.iter().all(|revision| *revision == oldest) => Ok(Some(oldest)),
+            ReadLevel::Session | ReadLevel::Stale | ReadLevel::Eventual(_) => Ok(self
+                .readable_revision(scan, ranges, oldest, newest.max(oldest))
+                .await),
+        }
+    }
+
+    /// The snapshot of a weak scan: `newest` if all ranges close it quickly, or else `oldest`. `None` if that
+    /// is no longer in the history of one range, or another has no majority to close it.
+    #[boxed_future]
+    async fn readable_revision(
+        &self,
+        scan: &Scan<'_>,
+        ranges: &[&RangeView],
+        oldest: Revision,
+        newest: Revision,
+    ) -> Option<Revision> {
+        let spread = Duration::from_micros(newest.0 - oldest.0);
+        let prefers_oldest = scan.level == ReadLevel::Session
+            && spread <= SESSION_SPREAD_MAX.min(scan.keyspace.options.history / 2);
+        let timeout = self.node().scaled_timeout(STALE_AGREE_TIMEOUT);
+        if !prefers_oldest && self.probe_all(scan, ranges, newest, timeout).await.is_ok() {
+            return Some(newest);
+        }
+        if oldest.is_none() {
+            return None;
+        }
+        let probed = self.probe_all(scan, ranges, oldest, Duration::MAX).await;
+        match probed.err().and_then(|error| error.reason()) {
+            Some(Reason::RevisionCollected | Reason::NoMajority) => None,
+            // If another error persists, the read reports it.
+            _ => Some(oldest),
         }
     }
 
@@ -369,15 +406,23 @@ impl Gateway {
             .await
     }
 
-    /// Whether all ranges close a revision within `STALE_AGREE_TIMEOUT`.
-    async fn try_close_all(&self, scan: &Scan<'_>, ranges: &[&RangeView], at: Revision) -> bool {
+    /// Checks that all ranges can be read at a revision, which they close if necessary. Takes at most
+    /// `timeout`, and at most half of the scan's remaining time.
+    async fn probe_all(
+        &self,
+        scan: &Scan<'_>,
+        ranges: &[&RangeView],
+        at: Revision,
+        timeout: Duration,
+    ) -> Result<(), GatewayError> {
         let limit = PageLimit { rows: 1, bytes: 1 };
         let empty_bounds = Bounds {
             start: Bytes::new(),
             end: Bytes::from_static(&[0]),
             reverse: false,
         };
-        let until = Instant::now() + self.node().scaled_timeout(STALE_AGREE_TIMEOUT);
+        let now = Instant::now();
+        let until = now + timeout.min(scan.context.deadline.saturating_duration_since(now) / 2);
         let scan = Scan {
             keyspace: scan.keyspace,
             keys_only: true,
@@ -393,7 +438,6 @@ impl Gateway {
             .buffer_unordered(RANGE_CONCURRENCY_MAX)
             .try_for_each(|_| std::future::ready(Ok(())))
             .await
-            .is_ok()
     }
 
     /// Reads the ranges one after another until the page is full.
@@ -409,7 +453,9 @@ impl Gateway {
         let mut remaining = limit;
         for (done, range) in ranges.iter().enumerate() {
             let mut page = self.range_page(scan, range, bounds, at, remaining).await?;
-            page_rows.at = Revision(page.at_revision);
+            if ranges.len() == 1 {
+                page_rows.at = Revision(page.at_revision);
+            }
             page_rows.has_more = !page.next_page_token.is_empty();
             page_rows.receipts.push(std::mem::take(page.receipt()));
             remaining.rows = remaining.rows.saturating_sub(page.entries.len());

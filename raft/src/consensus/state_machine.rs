@@ -67,6 +67,8 @@ pub struct AppliedState {
     pub last_change: Revision,
     /// No entry after this index has changed a key. Replicas may differ in how close the bound is.
     pub changed_index: u64,
+    /// The number of entries since this replica was opened that only advanced the closed timestamp.
+    pub closing_entries: u64,
     /// The guard under which puts must have been checked against unique indexes, or 0 if no check is
     /// required.
     pub guard: u64,
@@ -102,6 +104,8 @@ pub struct RangeMachine {
     shared: SharedState,
     membership: StoredMembership,
     applied: Option<LogId>,
+    /// As in [`AppliedState`].
+    closing_entries: u64,
     /// Taken once the range has ended.
     on_end: Option<EndHook>,
     /// `None` if the replica does not serve requests.
@@ -125,6 +129,7 @@ impl RangeMachine {
             },
             membership: StoredMembership::default(),
             applied: None,
+            closing_entries: 0,
             on_end: None,
             lease_wait: None,
             clock: None,
@@ -275,6 +280,7 @@ impl RangeMachine {
             floor: machine.floor(),
             last_change: machine.last_change(),
             changed_index: changed_index.unwrap_or(index),
+            closing_entries: self.closing_entries,
             guard: machine.guard(),
             has_ended: machine.ended().is_some(),
         };
@@ -348,6 +354,9 @@ impl RangeMachine {
                 EntryPayload::Normal(bytes) => {
                     let mut command = bytes.decode().map_err(io::Error::other)?;
                     self.apply_planted_bugs(&machine, &mut command);
+                    if matches!(command.operation, Some(command::Operation::Ceiling(_))) {
+                        self.closing_entries += 1;
+                    }
                     if twice {
                         let without_request_id = Command {
                             client: 0,

@@ -49,21 +49,42 @@ impl Group {
         closed.await.map(|_| ())
     }
 
-    /// Closes `revision` in the background, unless such a task is already running. `base_timeout` is the timeout on a
-    /// low-latency network.
+    /// Makes one attempt to close `revision` in the background. All calls during an attempt share the next one.
+    /// `base_timeout` is the timeout on a low-latency network.
     pub fn close_in_background(self: &Arc<Self>, revision: Revision, base_timeout: Duration) {
-        if self.is_closing.swap(true, Ordering::Relaxed) {
+        // The leader would refuse it, and with it the revisions of the other callers.
+        if self.is_in_future(revision) {
+            return;
+        }
+        let mut next = self.next_to_close.lock();
+        let is_running = next.is_some();
+        *next = Some(revision).max(*next);
+        drop(next);
+        if is_running {
             return;
         }
         let group = self.clone();
         tokio::spawn(async move {
-            let deadline = Instant::now() + group.scaled_timeout(base_timeout);
-            if group.close_at(revision, deadline).await.is_err() {
-                // A read that needs the revision will get the error itself. Do not retry before the deadline.
-                tokio::time::sleep_until(deadline).await;
+            while let Some(revision) = group.take_next_to_close() {
+                let deadline = Instant::now() + group.scaled_timeout(base_timeout);
+                if group.close_at(revision, deadline).await.is_err() {
+                    // A read that needs the revision will get the error itself. Do not retry before the deadline.
+                    tokio::time::sleep_until(deadline).await;
+                }
             }
-            group.is_closing.store(false, Ordering::Relaxed);
         });
+    }
+
+    /// The revision for the background task's next attempt. After `None`, the task must end.
+    fn take_next_to_close(&self) -> Option<Revision> {
+        let mut next = self.next_to_close.lock();
+        let revision = next.take().filter(|revision| !revision.is_none())?;
+        *next = Some(Revision::ZERO);
+        Some(revision)
+    }
+
+    fn is_in_future(&self, revision: Revision) -> bool {
+        revision.0 > self.clock.now().saturating_add(CLOCK_OFFSET_MAX).0
     }
 
     /// The leader's part of [`Group::close_at`].
@@ -77,7 +98,7 @@ impl Group {
         }
         // Refuse to close a future revision: the caller's clock may be wrong, and all later revisions of the
         // range would have to exceed it.
-        if revision.0 > self.clock.now().saturating_add(CLOCK_OFFSET_MAX).0 {
+        if self.is_in_future(revision) {
             return Err(ReadError::TimedOut);
         }
         self.propose_ceiling(revision, deadline).await

@@ -196,8 +196,8 @@ pub struct Group {
     pub(crate) lease: ReadLeaseState,
     /// Pauses of writes for scans of several ranges.
     pub(crate) gate: WriteGate,
-    /// Whether a background task is closing a revision.
-    pub(crate) is_closing: AtomicBool,
+    /// The revision that the background task closes next; `None`: no such task is running.
+    pub(crate) next_to_close: Mutex<Option<Revision>>,
     /// Caches [`Group::has_applied_own_addition`].
     pub(crate) is_addition_applied: AtomicBool,
     /// The leader's commit index when this replica was still empty; see [`Group::is_filling`].

@@ -154,6 +154,17 @@ impl Inner {
 }
 
 impl RaftNode {
+    /// Whether the local replica is, or is connected to, a leader that is connected to a quorum. This relies on
+    /// the nodes' heartbeats, so it also works while the group is quiesced.
+    pub fn has_working_leader(&self, group: &Group) -> bool {
+        let inner = &self.inner;
+        match group.leader() {
+            Some(leader) if leader == inner.node => group.is_quorum(|it| inner.is_connected_to(it)),
+            Some(leader) => inner.keeps_quorum(group, leader),
+            None => false,
+        }
+    }
+
     /// Which of `nodes` are connected to `node`, which is this node or a routable peer. A peer that is too
     /// old to report its connections is assumed to have those of this node.
     pub fn connected_to(&self, node: NodeId, nodes: &[NodeId]) -> Vec<NodeId> {

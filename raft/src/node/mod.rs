@@ -732,7 +732,7 @@ impl Inner {
             limited_options: Mutex::new(view.range(range).and_then(|(keyspace, _)| {
                 crate::group::new_quotas::if_limited(&self.range_options(view, keyspace))
             })),
-            is_closing: AtomicBool::new(false),
+            next_to_close: Mutex::default(),
             request_origins: RequestOrigins::default(),
             delegated_transfers: DelegatedTransfers::default(),
             replication,

@@ -57,9 +57,12 @@ impl Inner {
                     continue;
                 };
                 // Always check both, so that neither appears to have been calm for longer than it has.
-                let state = groups
-                    .each_ref()
-                    .map(|group| group.merge_idleness.check(group.applied().index, after));
+                let state = groups.each_ref().map(|group| {
+                    // Writes to other ranges make an idle range advance its closed timestamp.
+                    let at = group.applied();
+                    let entries = at.index.saturating_sub(at.closing_entries);
+                    group.merge_idleness.check(entries, after)
+                });
                 match state {
                     [
                         CandidateState::Measured(one),
