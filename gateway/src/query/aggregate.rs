@@ -30,9 +30,11 @@ use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
 use crate::request::opaque::Kind;
 use crate::request::page_token::{Fingerprint, PageToken};
+use crate::request::response::OperationResponse;
 use crate::request::secret_marks::has_secrets_between;
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::AttemptError;
+use crate::strong::page_level::EarlierPages;
 use crate::strong::range_page::{Bounds, PageLimit, Scan};
 use crate::strong::scan::{bounds_of, merge_receipts, ranges_within};
 
@@ -274,40 +276,44 @@ impl Gateway {
             return Err(GatewayError::field("prefix", problem));
         }
         let fingerprint = fingerprint_of(&request, keyspace);
-        let (spans, token_at) = self.remaining_spans(keyspace, &request.page_token, fingerprint)?;
-        let revisions = (Revision(request.at_revision), token_at);
+        let (spans, earlier) = self.remaining_spans(keyspace, &request.page_token, fingerprint)?;
+        let revisions = (Revision(request.at_revision), earlier.at);
         let (plan, session, at) =
             self.plan_paged_read(keyspace, &request.consistency, revisions)?;
         let (session, spans) = (&session, &spans);
-        self.run_ladder(&plan, &context, |rung, context| async move {
-            let scan = Scan {
-                keyspace,
-                keys_only: !aggregation.reads_values(),
-                level: rung.level,
-                session,
-                context,
-            };
-            if let Some(range) = forwarded_range(&scan)? {
-                return self
-                    .aggregate_piece(&scan, aggregation, (range, bounds.clone()), at)
-                    .await;
-            }
-            let (mut page, left) = self
-                .aggregate_page(&scan, aggregation, (bounds, spans), at)
-                .await?;
-            let spans: Vec<KeySpan> = left.into_iter().map(KeySpan::from).collect();
-            if !spans.is_empty() {
-                let token = PageToken {
-                    fingerprint,
-                    at: Revision(page.at_revision),
-                    bucket: 0,
-                    key: KeySpans { spans }.encode_to_vec().into(),
+        let plan = &plan;
+        let mut page = self
+            .run_ladder(plan, &context, |rung, context| async move {
+                let scan = Scan {
+                    keyspace,
+                    keys_only: !aggregation.reads_values(),
+                    level: earlier.level(plan, rung.level),
+                    session,
+                    context,
                 };
-                page.next_page_token = token.encode(Kind::Aggregate, self.cluster());
-            }
-            Ok(page)
-        })
-        .await
+                if let Some(range) = forwarded_range(&scan)? {
+                    return self
+                        .aggregate_piece(&scan, aggregation, (range, bounds.clone()), at)
+                        .await;
+                }
+                let (mut page, left) = self
+                    .aggregate_page(&scan, aggregation, (bounds, spans), at)
+                    .await?;
+                let spans: Vec<KeySpan> = left.into_iter().map(KeySpan::from).collect();
+                if !spans.is_empty() {
+                    let token = PageToken {
+                        fingerprint,
+                        at: Revision(page.at_revision),
+                        bucket: earlier.next_rung(plan, rung.level),
+                        key: KeySpans { spans }.encode_to_vec().into(),
+                    };
+                    page.next_page_token = token.encode(Kind::Aggregate, self.cluster());
+                }
+                Ok(page)
+            })
+            .await?;
+        earlier.correct_receipt(page.receipt(), plan, Revision(request.at_revision));
+        Ok(page)
     }
 
     /// The encoded key spans that remain to be read, and the snapshot revision of the earlier pages.
@@ -316,16 +322,20 @@ impl Gateway {
         keyspace: &KeyspaceView,
         sealed: &Bytes,
         fingerprint: u64,
-    ) -> Result<(Vec<KeyInterval>, Revision), GatewayError> {
+    ) -> Result<(Vec<KeyInterval>, EarlierPages), GatewayError> {
         if sealed.is_empty() {
-            return Ok((vec![keyspace_interval(keyspace.id)], Revision::ZERO));
+            return Ok((
+                vec![keyspace_interval(keyspace.id)],
+                EarlierPages::default(),
+            ));
         }
         let token = PageToken::decode(Kind::Aggregate, self.cluster(), fingerprint, sealed)?;
+        let earlier = EarlierPages::from(&token);
         let problem = "malformed token";
         let left = KeySpans::decode(token.key).map_err(|_| GatewayError::PageToken { problem })?;
         Ok((
             left.spans.into_iter().map(KeyInterval::from).collect(),
-            token.at,
+            earlier,
         ))
     }
 

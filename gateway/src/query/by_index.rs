@@ -21,7 +21,9 @@ use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
 use crate::request::page_token::{Fingerprint, PageToken};
+use crate::request::response::OperationResponse;
 use crate::request::validate;
+use crate::strong::page_level::EarlierPages;
 use crate::strong::range_page::{PageLimit, Scan};
 use crate::strong::scan::{
     RANGE_CONCURRENCY_MAX, bounds_of, merge_receipts, ranges_within, row_bytes,
@@ -115,40 +117,44 @@ impl Gateway {
         let spans = super::lowercase::fold_terms(spans_of(request)?, &index.descriptor.on);
         let lookup = &Lookup::new(index, spans, bounds, request.first_values);
         let fingerprint = fingerprint_of(request, keyspace, index);
-        let (from, token_at) = self.start_position(request, fingerprint, &context).await?;
-        let revisions = (Revision(request.at_revision), token_at);
+        let (from, earlier) = self.start_position(request, fingerprint, &context).await?;
+        let revisions = (Revision(request.at_revision), earlier.at);
         let (plan, session, at) =
             self.plan_paged_read(keyspace, &request.consistency, revisions)?;
         let (session, from) = (&session, &from);
-        self.run_ladder(&plan, &context, |rung, context| async move {
-            let scan = Scan {
-                keyspace,
-                keys_only: request.keys_only,
-                level: rung.level,
-                session,
-                context,
-            };
-            if let Some(range) = forwarded_range(&scan)? {
-                return self
-                    .range_rows(&scan, lookup, range, (from, at), limit)
-                    .await;
-            }
-            let (mut page, next) = self
-                .merge_range_rows(&scan, lookup, (from, at), limit)
-                .await?;
-            if let Some(next) = next {
-                let token = PageToken {
-                    fingerprint,
-                    at: Revision(page.at_revision),
-                    bucket: 0,
-                    key: next.encode(),
+        let plan = &plan;
+        let mut page = self
+            .run_ladder(plan, &context, |rung, context| async move {
+                let scan = Scan {
+                    keyspace,
+                    keys_only: request.keys_only,
+                    level: earlier.level(plan, rung.level),
+                    session,
+                    context,
                 };
-                let encoded = self.encode_query_token(request, token, scan.context.deadline);
-                page.next_page_token = encoded.await?;
-            }
-            Ok(page)
-        })
-        .await
+                if let Some(range) = forwarded_range(&scan)? {
+                    return self
+                        .range_rows(&scan, lookup, range, (from, at), limit)
+                        .await;
+                }
+                let (mut page, next) = self
+                    .merge_range_rows(&scan, lookup, (from, at), limit)
+                    .await?;
+                if let Some(next) = next {
+                    let token = PageToken {
+                        fingerprint,
+                        at: Revision(page.at_revision),
+                        bucket: earlier.next_rung(plan, rung.level),
+                        key: next.encode(),
+                    };
+                    let encoded = self.encode_query_token(request, token, scan.context.deadline);
+                    page.next_page_token = encoded.await?;
+                }
+                Ok(page)
+            })
+            .await?;
+        earlier.correct_receipt(page.receipt(), plan, Revision(request.at_revision));
+        Ok(page)
     }
 
     /// The start position of a page, and the snapshot revision of the earlier pages. Between gateways, the
@@ -158,12 +164,12 @@ impl Gateway {
         request: &v1::QueryRequest,
         fingerprint: u64,
         context: &Context,
-    ) -> Result<(IndexPlace, Revision), GatewayError> {
+    ) -> Result<(IndexPlace, EarlierPages), GatewayError> {
         let sealed = &request.page_token;
         if sealed.is_empty() || context.forwarded.is_some() {
             return Ok((
                 IndexPlace::decode(sealed).unwrap_or_default(),
-                Revision::ZERO,
+                EarlierPages::default(),
             ));
         }
         self.decode_query_token(sealed, fingerprint, context.deadline)

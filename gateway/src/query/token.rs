@@ -10,13 +10,14 @@ use quorate_cluster::catalog::next_epoch;
 use quorate_cluster::version::PRIVATE_POSITIONS_VERSION;
 use quorate_proto::v1;
 use quorate_types::query::IndexPlace;
-use quorate_types::{RangeId, Revision, boxed_future};
+use quorate_types::{RangeId, boxed_future};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::opaque::{self, Kind};
 use crate::request::page_token::PageToken;
+use crate::strong::page_level::EarlierPages;
 
 /// The error of a node that cannot obtain the key. The client may retry.
 fn key_unavailable() -> GatewayError {
@@ -73,7 +74,7 @@ impl Gateway {
         sealed: &Bytes,
         fingerprint: u64,
         deadline: Instant,
-    ) -> Result<(IndexPlace, Revision), GatewayError> {
+    ) -> Result<(IndexPlace, EarlierPages), GatewayError> {
         let malformed = || GatewayError::PageToken {
             problem: "malformed token",
         };
@@ -96,6 +97,6 @@ impl Gateway {
             token.key = opaque::decrypt(secret, &token.key).ok_or_else(malformed)?;
         }
         let position = IndexPlace::decode(&token.key).ok_or_else(malformed)?;
-        Ok((position, token.at))
+        Ok((position, EarlierPages::from(&token)))
     }
 }

@@ -17,7 +17,7 @@ pub struct PageToken {
     pub fingerprint: u64,
     /// The snapshot revision of all pages; zero: each page reads the latest state.
     pub at: Revision,
-    /// For deletions: the next bucket.
+    /// For deletions: the next bucket. For reads: the rung of the ladder that chose the snapshot.
     pub bucket: u16,
     /// Forward: the first user key of the next page. Backward: its exclusive upper bound.
     pub key: Bytes,

@@ -8,6 +8,7 @@ pub(crate) mod linearizable_snapshot;
 pub(crate) mod merge;
 pub(crate) mod operations;
 pub(crate) mod outcome;
+pub(crate) mod page_level;
 pub(crate) mod range_page;
 pub(crate) mod read;
 pub(crate) mod read_point;

@@ -264,6 +264,8 @@ impl Gateway {
         );
         receipt.staleness_ms = snapshot
             .staleness
+            // A bound does not apply to a revision that the caller chose.
+            .filter(|age| !matches!(level, ReadLevel::Bounded(bound) if *age > bound))
             .map(|staleness| u64::try_from(staleness.as_millis()).unwrap_or(u64::MAX));
         receipt.session_missing = snapshot.missing;
         receipt.by_lease = snapshot.by_lease;

@@ -33,6 +33,7 @@ use crate::request::page_token::{Fingerprint, PageToken};
 use crate::request::response::OperationResponse;
 use crate::request::{consistency, receipt, validate};
 use crate::strong::merge::{Merge, Next};
+use crate::strong::page_level::EarlierPages;
 use crate::strong::range_page::{Bounds, PageLimit, Scan};
 use crate::strong::session::Session;
 use crate::strong::surplus::Surplus;
@@ -88,8 +89,8 @@ impl Gateway {
             ..bounds_of([&request.prefix, &request.start, &request.end], keyspace)?
         };
         let fingerprint = fingerprint_of(&request, keyspace);
-        let (bounds, token_at) = self.resume_bounds(&request, full_bounds, fingerprint)?;
-        let revisions = (Revision(request.at_revision), token_at);
+        let (bounds, earlier) = self.resume_bounds(&request, full_bounds, fingerprint)?;
+        let revisions = (Revision(request.at_revision), earlier.at);
         let (plan, session, at) =
             self.plan_paged_read(keyspace, &request.consistency, revisions)?;
         let (session, bounds) = (&session, &bounds);
@@ -99,33 +100,38 @@ impl Gateway {
             let problem = format!("at most {SNAPSHOT_INTERVALS_MAX} intervals are allowed");
             return Err(GatewayError::field("snapshot_with", problem));
         }
-        self.run_ladder(&plan, &context, |rung, context| {
-            let keys_only = request.keys_only;
-            async move {
-                let level = rung.level;
-                let scan = Scan {
-                    keyspace,
-                    keys_only,
-                    level,
-                    session,
-                    context,
-                };
-                if let Some(forwarded) = context.forwarded {
-                    return self
-                        .scan_forwarded(&scan, forwarded.range, bounds, at, limit)
-                        .await;
-                }
-                let at = match at {
-                    None if !others.is_empty() && self.verifies_snapshot(&scan) => {
-                        Some(self.snapshot_with(&scan, bounds, others).await?)
+        let plan = &plan;
+        let mut page = self
+            .run_ladder(plan, &context, |rung, context| {
+                let keys_only = request.keys_only;
+                async move {
+                    let level = earlier.level(plan, rung.level);
+                    let scan = Scan {
+                        keyspace,
+                        keys_only,
+                        level,
+                        session,
+                        context,
+                    };
+                    if let Some(forwarded) = context.forwarded {
+                        return self
+                            .scan_forwarded(&scan, forwarded.range, bounds, at, limit)
+                            .await;
                     }
-                    at => at,
-                };
-                let page_rows = self.gather(&scan, bounds, at, is_resumed, limit).await?;
-                Ok(self.build_page(&scan, bounds, fingerprint, page_rows))
-            }
-        })
-        .await
+                    let at = match at {
+                        None if !others.is_empty() && self.verifies_snapshot(&scan) => {
+                            Some(self.snapshot_with(&scan, bounds, others).await?)
+                        }
+                        at => at,
+                    };
+                    let page_rows = self.gather(&scan, bounds, at, is_resumed, limit).await?;
+                    let rung = earlier.next_rung(plan, level);
+                    Ok(self.build_page(&scan, bounds, fingerprint, rung, page_rows))
+                }
+            })
+            .await?;
+        earlier.correct_receipt(page.receipt(), plan, Revision(request.at_revision));
+        Ok(page)
     }
 
     /// The read plan, session and revision of a paginated read. `requested_at` comes from the request and
@@ -160,12 +166,13 @@ impl Gateway {
         request: &v1::ScanRequest,
         full_bounds: Bounds,
         fingerprint: u64,
-    ) -> Result<(Bounds, Revision), GatewayError> {
+    ) -> Result<(Bounds, EarlierPages), GatewayError> {
         if request.page_token.is_empty() {
-            return Ok((full_bounds, Revision::ZERO));
+            return Ok((full_bounds, EarlierPages::default()));
         }
         let token =
             PageToken::decode(Kind::Scan, self.cluster(), fingerprint, &request.page_token)?;
+        let earlier = EarlierPages::from(&token);
         // The token is untrusted input: it must not reach beyond the request's own bounds.
         let bounds = if full_bounds.reverse {
             // An empty end means unbounded.
@@ -185,7 +192,7 @@ impl Gateway {
                 ..full_bounds
             }
         };
-        Ok((bounds, token.at))
+        Ok((bounds, earlier))
     }
 
     async fn scan_forwarded(
@@ -534,6 +541,7 @@ impl Gateway {
         scan: &Scan<'_>,
         bounds: &Bounds,
         fingerprint: u64,
+        rung: u16,
         mut page_rows: PageRows,
     ) -> v1::ScanResponse {
         let last = page_rows.entries.last().filter(|_| page_rows.has_more);
@@ -543,7 +551,7 @@ impl Gateway {
             let token = PageToken {
                 fingerprint,
                 at: page_rows.at,
-                bucket: 0,
+                bucket: rung,
                 key,
             };
             token.encode(Kind::Scan, self.cluster())
