@@ -58,6 +58,7 @@ pub struct WatchOptions {
     /// them. Delivery is best effort: at most once per server, never after the corresponding
     /// committed event, and not for writes that became visible before the watch started or while it
     /// was disconnected. Keyspaces of mode `eventual` have no log and report only these events.
+    /// Events are then ordered as in [`Client::watch_per_range`].
     pub tentative: bool,
     /// Interval between progress notifications. Defaults to [`PROGRESS_INTERVAL_DEFAULT`].
     pub progress_interval: Option<Duration>,
@@ -153,10 +154,11 @@ pub struct WatchEvent {
     pub dots: Vec<String>,
 }
 
-/// Events of one range, in order. A batch without events is a progress notification.
+/// Events in order, with all events of their revisions unless one exceeds 2 MiB. For a per-range or
+/// tentative watch: events of one range. A batch without events is a progress notification.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchBatch {
-    /// Tentative events first, then committed ones ordered by revision and key.
+    /// Tentative events first, then committed ones ordered by revision.
     pub events: Vec<WatchEvent>,
     /// All events up to this revision were delivered, for all ranges.
     pub complete: Revision,
@@ -175,6 +177,8 @@ pub struct Watch {
     client: Client,
     options: WatchOptions,
     metadata: MetadataMap,
+    order: Order,
+    interruption: Option<ClientError>,
     positions: BTreeMap<u64, v1::WatchPosition>,
     stream: Option<Streaming<v1::WatchResponse>>,
     /// The endpoint of the stream.
@@ -182,6 +186,13 @@ pub struct Watch {
     buffered: VecDeque<WatchEvent>,
     complete: Revision,
     reconnect: Reconnect,
+}
+
+/// The order of a watch's events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Order {
+    Revision,
+    PerRange,
 }
 
 /// The retry state while looking for a server.
@@ -213,27 +224,41 @@ impl Reconnect {
 
 impl Client {
     /// Starts a watch and waits until a server has accepted it. The watch reports every write
-    /// acknowledged from then on.
+    /// acknowledged from then on, in revision order.
     ///
     /// # Errors
     ///
     /// See [`ClientError`]; reason `REVISION_COLLECTED` (its `first_revision` is the oldest
     /// revision that can be watched), `REVISION_FUTURE`, `FIELD_INVALID`, `NOT_IMPLEMENTED`.
     pub async fn watch(&self, options: WatchOptions) -> Result<Watch, ClientError> {
-        self.open_watch(options, MetadataMap::new()).await
+        self.open_watch(options, Order::Revision, MetadataMap::new())
+            .await
     }
 
-    /// Like [`watch`](Self::watch), but secrets stay encrypted. For links between clusters.
+    /// Like [`watch`](Self::watch), but orders events only within each range, so that no range waits
+    /// for another. A transaction may arrive in parts. Resume from [`Watch::positions`], not from the
+    /// revision of the last event.
+    ///
+    /// # Errors
+    ///
+    /// As [`watch`](Self::watch).
+    pub async fn watch_per_range(&self, options: WatchOptions) -> Result<Watch, ClientError> {
+        self.open_watch(options, Order::PerRange, MetadataMap::new())
+            .await
+    }
+
+    /// Like [`Client::watch_per_range`], but secrets stay encrypted. For links between clusters.
     #[doc(hidden)]
     pub async fn watch_stored(&self, options: WatchOptions) -> Result<Watch, ClientError> {
         let mut metadata = MetadataMap::new();
         metadata.insert("quorate-stored-values", 1.into());
-        self.open_watch(options, metadata).await
+        self.open_watch(options, Order::PerRange, metadata).await
     }
 
     async fn open_watch(
         &self,
         options: WatchOptions,
+        order: Order,
         metadata: MetadataMap,
     ) -> Result<Watch, ClientError> {
         let positions = options.positions.iter().map(|position| {
@@ -249,6 +274,8 @@ impl Client {
             positions: positions.collect(),
             options,
             metadata,
+            order,
+            interruption: None,
             stream: None,
             index: 0,
             buffered: VecDeque::new(),
@@ -327,6 +354,13 @@ impl Watch {
         self.positions.values().map(position).collect()
     }
 
+    /// Returns the last error since the previous call with which a server ended the stream, such as
+    /// `NO_MAJORITY` from a node that is cut off. The watch resumes by itself; use this to report that
+    /// its events may be delayed.
+    pub fn take_interruption(&mut self) -> Option<ClientError> {
+        self.interruption.take()
+    }
+
     /// Receives the next message, from any endpoint.
     async fn next_message(&mut self, timeout: Option<Duration>) -> Result<WatchBatch, ClientError> {
         self.reconnect = Reconnect::begin();
@@ -336,6 +370,9 @@ impl Watch {
                 Ok(message) => return Ok(self.on_message(message, is_first)),
                 Err(failure) => failure,
             };
+            if !is_first && let Failure::Refused(error) = &failure {
+                self.interruption = Some(ClientError::Server(error.clone()));
+            }
             self.stream = None;
             self.reconnect.attempts += 1;
             self.reconnect.best_failure.record(&failure);
@@ -431,6 +468,7 @@ impl Watch {
             no_deletes: options.no_deletes,
             previous: options.previous,
             tentative: options.tentative,
+            per_range: self.order == Order::PerRange,
             progress_interval_ms: u32::try_from(interval.as_millis()).unwrap_or(u32::MAX),
         }
     }

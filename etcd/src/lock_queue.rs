@@ -191,6 +191,7 @@ impl EtcdStore {
             no_deletes: false,
             previous: false,
             tentative: None,
+            through: None,
             wait: WAIT_MAX,
         };
         if self.watch_once(query, after).await.is_none() {

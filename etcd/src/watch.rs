@@ -276,6 +276,7 @@ impl WatchSession {
             no_deletes: filters(FilterType::Nodelete),
             previous: create.prev_kv,
             tentative: None,
+            through: None,
             wait: WAIT_MAX,
         };
         let (sent_through, receiver) = watch::channel(Revision::ZERO);

@@ -27,7 +27,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
         // Start the watch before the read, so that no change is missed.
         match inner
             .client
-            .watch(WatchOptions::prefix(inner.prefix.clone()))
+            .watch_per_range(WatchOptions::prefix(inner.prefix.clone()))
             .await
         {
             Ok(mut watch) => while step(&inner, &mut watch).await.is_some() {},

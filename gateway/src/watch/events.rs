@@ -36,13 +36,15 @@ use crate::request::response::key_value;
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Maximum time for a replica to determine the current position.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time for one attempt to close a revision that a watch is waiting for, among near nodes.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Interval at which a waiting replica checks that it can still reach a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How many times per history retention period the position of an idle range is advanced.
 const ADVANCES_PER_HISTORY: u32 = 4;
 /// A client that asks for progress at least this often acts on it, as a link or a feed does. For it, the
 /// position of an idle range is advanced once it is older than `PROMPT_POSITION_AGE_MAX`.
-const PROMPT_PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const PROMPT_PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 const PROMPT_POSITION_AGE_MAX: Duration = Duration::from_secs(1);
 /// From this many subscribers of one range on, they wait briefly to batch events. With fewer, the wait would
 /// be under a millisecond, which is the timer's resolution.
@@ -77,6 +79,8 @@ pub struct PageRequest {
     pub previous: bool,
     /// `None`: tentative events are not requested.
     pub tentative: Option<TentativeRequest>,
+    /// A revision to close. The page is returned as soon as its position covers it, even without events.
+    pub through: Option<Revision>,
     /// How long to wait for the first event.
     pub wait: Duration,
 }
@@ -183,6 +187,7 @@ impl Gateway {
                 .tentative
                 .filter(|_| keyspace.options.mode != Mode::Strong)
                 .map(tentative_request_from_wire),
+            through: Some(Revision(request.through)).filter(|it| !it.is_none()),
             wait: Duration::from_millis(u64::from(request.wait_ms)).min(WAIT_MAX),
         };
         self.local_watch_page(
@@ -258,6 +263,20 @@ impl Gateway {
                 tokio::task::yield_now().await;
                 continue;
             }
+            if let Some(through) = request.through {
+                let is_covered = position.complete_revision() >= through;
+                if is_covered || (!at.has_ended && self.is_isolated(group)) {
+                    return Ok(Page {
+                        position,
+                        is_isolated: !is_covered,
+                        ..Page::default()
+                    });
+                }
+                // If the log is already past it, only a prepared transaction holds the position back.
+                if at.revision < through && !at.has_ended {
+                    group.close_in_background(through, CLOSE_TIMEOUT);
+                }
+            }
             // All of the range's events have been delivered, and its successors have the later ones.
             if at.has_ended {
                 return Err(GatewayError::RangeMoved { range: range.id });
@@ -280,7 +299,7 @@ impl Gateway {
                     is_isolated = self.is_isolated(group);
                     let is_due = self.is_position_stale(group, keyspace)
                         || self.delays_progress(group, keyspace, request);
-                    if !is_isolated && is_due {
+                    if !is_isolated && is_due && request.through.is_none() {
                         // If that fails, the position stays old.
                         let _ = self.advance_closed_timestamp(group).await;
                     }
@@ -401,10 +420,9 @@ impl Gateway {
         group.close_at(Revision(recent.0), limit).await
     }
 
-    /// Whether the local replica cannot reach a leader, or its disk is stalled.
+    /// Whether the local replica cannot reach a leader that has a quorum, or its disk is stalled.
     fn is_isolated(&self, group: &Group) -> bool {
-        let is_reachable = |leader| leader == self.node_id() || self.node().peer_reachable(leader);
-        !group.leader().is_some_and(is_reachable) || self.node().is_disk_stalled()
+        !self.node().has_working_leader(group) || self.node().is_disk_stalled()
     }
 
     /// Converts events to protobuf, as many as fit into a message together with their previous values.

@@ -4,21 +4,25 @@
 //! from the local replica, or else from another node's (`source`). A replica serves them from the window of
 //! recent events that its subscribers share, or from history if the position is older (`events`), or waits
 //! for new ones. The positions are the only state of a watch, so any replica can resume it exactly
-//! after a leader or gateway fails. `stream` runs one client's stream; `resume` converts its
-//! positions; this module validates its request.
+//! after a leader or gateway fails. `stream` opens one client's stream and `task` runs it; `order` merges its
+//! ranges by revision; `stalls` ends it at a node that is cut off; `resume` converts its positions; this module
+//! validates its request.
 //!
 //! In a keyspace with an eventual store, a watch may also ask for writes as they become visible on the
 //! serving replica (`tentative`). Positions in those events do not survive a restart of the replica, so
 //! delivery is best effort: each write at most once, and never after its committed event (`uncommitted`).
 //!
 //! A watch never blocks other work. A client that does not read stays at its positions, and holds one
-//! message.
+//! message and at most two pages per range.
 
 mod events;
+mod order;
 mod positions;
 mod resume;
 mod source;
+mod stalls;
 mod stream;
+mod task;
 mod tentative;
 mod uncommitted;
 
@@ -64,6 +68,8 @@ pub struct WatchSpec {
     previous: bool,
     /// Whether to include writes that are visible in the eventual store.
     tentative: bool,
+    /// Whether events are merged by revision across ranges.
+    is_ordered: bool,
     /// Whether the keyspace has no log.
     is_eventual: bool,
     progress_interval: Duration,
@@ -87,6 +93,7 @@ impl WatchSpec {
             no_deletes: request.no_deletes,
             previous: request.previous,
             tentative: false,
+            is_ordered: true,
             is_eventual: false,
             progress_interval: request.wait,
         }
@@ -123,6 +130,8 @@ impl WatchSpec {
             no_deletes: request.no_deletes,
             previous: request.previous,
             tentative: request.tentative,
+            // Tentative events have no revision, and must not wait for a range that has no majority.
+            is_ordered: !request.per_range && !request.tentative,
             is_eventual: keyspace.options.mode == Mode::Eventual,
             progress_interval,
         })

@@ -1,6 +1,7 @@
 //! A watch's position in each range, across splits and merges. A merged range has keys for which the watch
 //! has reached different positions. The lagging parts are read first, up to the most advanced position. From
-//! there on the range is read as a whole.
+//! there on the range is read as a whole. A watch in revision order instead reads the whole range from the
+//! earliest position, and skips the events that a part has already passed.
 //!
 //! A cursor knows its keys, and finds its successors by them: the catalog records only recent ancestors.
 
@@ -109,6 +110,39 @@ impl RangeCursor {
         if self.position.as_ref() == Some(&part.position) {
             self.caught_up.push(self.lagging.remove(0).known_as);
         }
+    }
+
+    /// The position that all of its keys have reached.
+    pub(super) fn earliest(&self) -> Option<&EventPosition> {
+        let lagging = self.lagging.iter().map(|part| &part.position);
+        lagging
+            .chain(&self.position)
+            .min_by(|one, other| compare(one, other))
+    }
+
+    /// Whether an event of an encoded key comes after that key's position.
+    pub(super) fn is_before(&self, revision: Revision, key: &[u8]) -> bool {
+        let part = self.lagging.iter().find(|part| part.keys.contains(key));
+        let position = part.map(|part| &part.position).or(self.position.as_ref());
+        position.is_some_and(|position| position.is_before(revision, key))
+    }
+
+    /// Advances all keys that have not reached `to`. Returns whether there were any.
+    pub(super) fn advance_all(&mut self, to: &EventPosition) -> bool {
+        let mut has_advanced = false;
+        let lagging = self.lagging.iter_mut().map(|part| &mut part.position);
+        for position in lagging.chain(&mut self.position) {
+            if compare(position, to) == Ordering::Less {
+                *position = to.clone();
+                has_advanced = true;
+            }
+        }
+        let furthest = self.position.as_ref();
+        let caught_up = self
+            .lagging
+            .extract_if(.., |part| furthest == Some(&part.position));
+        self.caught_up.extend(caught_up.map(|part| part.known_as));
+        has_advanced
     }
 
     /// Its positions by range ID. Until a merged range is read as a whole, these are the IDs of its parts.

@@ -133,6 +133,7 @@ impl Gateway {
                 .map(|position| position_to_wire(range, position)),
             events_max: count(page_request.events_max),
             bytes_max: count(page_request.bytes_max),
+            through: page_request.through.unwrap_or_default().0,
             wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
             no_puts: page_request.no_puts,
             no_deletes: page_request.no_deletes,
@@ -187,7 +188,7 @@ impl Gateway {
 }
 
 /// The keyspace and the range, if they are still those that are watched.
-fn find_watched_range<'a>(
+pub(super) fn find_watched_range<'a>(
     keyspace: Option<&'a KeyspaceView>,
     spec: &WatchSpec,
     range: RangeId,
@@ -238,6 +239,7 @@ pub(super) fn build_page_request(
         no_deletes: spec.no_deletes,
         previous: spec.previous,
         tentative,
+        through: None,
         wait: spec.progress_interval,
     }
 }

@@ -103,6 +103,7 @@ paths:
         - {name: prefix, in: query, schema: {type: string}}
         - {name: from, in: query, schema: {type: integer, format: int64}, description: The first revision; by default the next one.}
         - {name: tentative, in: query, schema: {type: boolean}, description: Include eventual writes before they are committed.}
+        - {name: per_range, in: query, schema: {type: boolean}, description: Order changes only within each range. Implied by `tentative`.}
         - {name: Last-Event-ID, in: header, schema: {type: string}, description: Resume after this event.}
       responses:
         "200":

@@ -32,13 +32,22 @@ const EVENT_ID_MAX_BYTES: usize = 4 << 10;
 
 /// Streams the changes of a key or prefix.
 pub(super) async fn watch(request: ApiRequest) -> Result<Response, ApiError> {
-    request.allow_parameters(&["keyspace", "timeout", "key", "prefix", "from", "tentative"])?;
+    request.allow_parameters(&[
+        "keyspace",
+        "timeout",
+        "key",
+        "prefix",
+        "from",
+        "tentative",
+        "per_range",
+    ])?;
     let mut watch = v1::WatchRequest {
         keyspace: request.keyspace()?,
         key: request.query.bytes("key"),
         prefix: request.query.bytes("prefix"),
         from_revision: request.parameter("from")?.unwrap_or(0),
         tentative: request.parameter("tentative")?.unwrap_or(false),
+        per_range: request.parameter("per_range")?.unwrap_or(false),
         ..v1::WatchRequest::default()
     };
     if let Some(id) = request

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{Watch, WatchBatch, WatchEvent, WatchKind, WatchOptions, WatchState};
-use quorate_types::Revision;
+use quorate_types::{Reason, Revision};
 
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
@@ -17,8 +17,8 @@ use crate::value_json::put_typed;
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Prints one line per event. The watch survives leader and node failures: no event
-is lost or duplicated. Press Ctrl-C to stop.
+    after_help = "Prints one line per event, in revision order. The watch survives leader and node
+failures: no event is lost or duplicated. Press Ctrl-C to stop.
 
 Revisions are printed by `put` and `get --output json`. With --from, past events
 are delivered first, provided that the keyspace still has that history.
@@ -29,7 +29,7 @@ when the log commits it (`decided 1.2:34`; a separate `decided` line for a delet
 or a write that was already replaced). Tentative events are best effort: they
 start now, appear at most once, and never follow the committed event. A slow
 reader is told how many were skipped. Eventual keyspaces have no log, so they
-produce only tentative events.
+produce only tentative events. --tentative implies --per-range.
 
 Example:
   quorate watch config/
@@ -65,6 +65,9 @@ pub(in crate::cli) struct WatchArgs {
     /// Also show writes that are visible but not yet committed to the log
     #[arg(long)]
     tentative: bool,
+    /// Order events only within each range, so that no range waits for another
+    #[arg(long)]
+    per_range: bool,
     /// Exit after this many events
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
@@ -95,8 +98,15 @@ pub(in crate::cli) async fn run(args: WatchArgs, session: Session) -> Result<(),
         progress_interval: args.progress,
         ..WatchOptions::default()
     };
+    let opening = async {
+        if args.per_range {
+            client.watch_per_range(options).await
+        } else {
+            client.watch(options).await
+        }
+    };
     let mut watch = tokio::select! {
-        watch = client.watch(options) => watch?,
+        watch = opening => watch?,
         () = signals.next() => return Ok(()),
     };
     if output.is_terminal() {
@@ -111,8 +121,24 @@ pub(in crate::cli) async fn run(args: WatchArgs, session: Session) -> Result<(),
 
 async fn follow(args: &WatchArgs, watch: &mut Watch, output: &mut Output) -> Result<(), CliError> {
     let mut remaining = args.limit.unwrap_or(u64::MAX);
+    let mut last_warning = None;
     while remaining > 0 {
         let batch = watch.next_batch().await?;
+        if !batch.events.is_empty() {
+            last_warning = None;
+        }
+        if let Some(error) = watch.take_interruption()
+            && matches!(error.reason(), Some(Reason::NoMajority | Reason::NoLeader))
+            && last_warning != error.reason()
+        {
+            output.notice(&format!(
+                "warning: the watch was interrupted, and is retrying: {error}"
+            ));
+            last_warning = error.reason();
+        }
+        if let Some(revision) = divided_revision(&batch.events, remaining) {
+            output.notice(&format!("note: --limit omits some events of revision {revision}; continue with --from {revision}"));
+        }
         for event in &batch.events {
             if remaining > 0 {
                 print(output, event)?;
@@ -127,6 +153,13 @@ async fn follow(args: &WatchArgs, watch: &mut Watch, output: &mut Output) -> Res
         output.flush()?;
     }
     Ok(())
+}
+
+/// The revision of which the first `limit` events include only a part.
+fn divided_revision(events: &[WatchEvent], limit: u64) -> Option<Revision> {
+    let (printed, omitted) = events.split_at_checked(usize::try_from(limit).ok()?)?;
+    let revision = printed.last()?.entry.revision;
+    (!revision.is_none() && omitted.first()?.entry.revision == revision).then_some(revision)
 }
 
 fn print_progress(output: &mut Output, batch: &WatchBatch) -> Result<(), CliError> {

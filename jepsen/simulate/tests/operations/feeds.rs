@@ -75,7 +75,7 @@ impl Run {
             progress_interval: Some(Duration::from_secs(1)),
             ..WatchOptions::default()
         };
-        let mut watch = self.client(target).watch(options).await?;
+        let mut watch = self.client(target).watch_per_range(options).await?;
         let deadline = Instant::now() + TIMEOUT;
         while let Some(next) = feed.expected.first().cloned() {
             let Ok(batch) = timeout_at(deadline, watch.next_batch()).await else {

@@ -161,7 +161,7 @@ async fn feed(args: FeedArgs, Session { client, mut output }: Session) -> Result
     };
     let (options, mut resolved) = initial_watch(&keys, start)?;
     let mut watch = client
-        .watch(WatchOptions {
+        .watch_per_range(WatchOptions {
             previous: args.previous,
             ..options
         })
