@@ -162,8 +162,11 @@ async fn watches_and_lists_continue_at_another_node_after_a_split() {
     );
     let mut events = second.watch("prefix=app/", &[&resume]).await;
     assert_eq!(events.next("message").await["changes"][0]["value"], "warn");
+    let mut per_range = second.watch("prefix=app/&per_range=true", &[]).await;
     client.delete("app/base/log").await.unwrap();
-    assert_eq!(events.next("message").await["changes"][0]["type"], "delete");
+    for events in [&mut events, &mut per_range] {
+        assert_eq!(events.next("message").await["changes"][0]["type"], "delete");
+    }
 }
 
 #[tokio::test]

@@ -28,6 +28,7 @@ fn with_token(request: v1::GetRequest, session_token: Bytes) -> v1::GetRequest {
 #[test]
 fn receipts_report_level_node_and_staleness() {
     with_cluster(21, |world| async move {
+        world.await_filled("default").await;
         let written = world.put(0, "default", "k", "v").await;
         let (holders, _) = world.replicas("default", "k");
         for node in 0..4 {

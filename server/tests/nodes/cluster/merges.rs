@@ -73,13 +73,16 @@ fn check_state_after_merge(seed: u64) {
         assert_outcome_known(&world, ("b", 1), parents[0]).await;
         assert_outcome_known(&world, ("x", 2), parents[1]).await;
         let late = world.put(0, KEYSPACE, "d", "late").await.revision;
-        let resumed = v1::WatchRequest {
-            positions: positions.into_values().collect(),
-            ..request
-        };
-        let mut watcher = resume(&world, 2, resumed).await;
-        let delivered = watcher.events_until(late).await;
-        assert_eq!(delivered, ["c=missed", "w=missed", "d=late"]);
+        for per_range in [false, true] {
+            let resumed = v1::WatchRequest {
+                positions: positions.values().cloned().collect(),
+                per_range,
+                ..request.clone()
+            };
+            let mut watcher = resume(&world, 2, resumed).await;
+            let delivered = watcher.events_until(late).await;
+            assert_eq!(delivered, ["c=missed", "w=missed", "d=late"], "{per_range}");
+        }
         await_lease_expiry(&world).await;
     });
 }

@@ -56,6 +56,8 @@ mod typed_keys;
 mod unique;
 mod upgrades;
 mod user_limits;
+mod watch_order;
 mod watches;
+mod weak_reads;
 mod wire;
 mod world;

@@ -13,7 +13,7 @@ use crate::cluster::world::{TIMEOUT, TestCluster, at_level, get, level, put, wit
 /// Number of keys written before any move.
 const KEYS: usize = 40;
 
-fn holders(world: &TestCluster, keyspace: &str) -> (RangeId, Vec<NodeId>, NodeId) {
+pub fn holders(world: &TestCluster, keyspace: &str) -> (RangeId, Vec<NodeId>, NodeId) {
     let catalog = world.nodes[0].catalog();
     let range = &catalog.keyspace(keyspace).unwrap().ranges[0];
     let free = (1..=4).map(NodeId).find(|n| !range.replicas.contains(n));
@@ -21,7 +21,7 @@ fn holders(world: &TestCluster, keyspace: &str) -> (RangeId, Vec<NodeId>, NodeId
 }
 
 /// Moves a replica, polling until it is done.
-async fn move_replica(world: &TestCluster, range: RangeId, from: NodeId, to: NodeId) {
+pub async fn move_replica(world: &TestCluster, range: RangeId, from: NodeId, to: NodeId) {
     let until = Instant::now() + TIMEOUT;
     let request = v1::MoveRangeRequest {
         range: range.0,

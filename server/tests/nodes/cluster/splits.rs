@@ -377,18 +377,16 @@ fn check_state_after_split(seed: u64) {
         drop(watcher);
         world.put(0, KEYSPACE, "y", "replaced").await;
         let missed = world.put(0, KEYSPACE, "y", "missed").await.revision;
-        split(&world, KEYSPACE, "m").await;
+        // Check each successor as it opens: its first entry raises its revision anyway.
+        let check_successors = eventually("all replicas of the successors are open", || {
+            let mut groups: Vec<_> = world.nodes.iter().flat_map(|node| node.groups()).collect();
+            groups.retain(|group| group.range_id() > parent);
+            let has_revisions = groups.iter().all(|it| it.applied().revision.0 >= missed);
+            assert!(has_revisions, "revisions have gone back");
+            groups.len() == 6
+        });
+        tokio::join!(split(&world, KEYSPACE, "m"), check_successors);
         await_settled(&world).await;
-        for group in world.nodes.iter().flat_map(|node| {
-            ranges(&world, 0)
-                .into_iter()
-                .filter_map(|range| node.group(range))
-        }) {
-            assert!(
-                group.applied().revision.0 >= missed,
-                "revisions have gone back"
-            );
-        }
         let show = v1::LeaseShowRequest {
             keyspace: KEYSPACE.to_owned(),
             id: LEASE,

@@ -81,6 +81,7 @@ impl Watcher {
 #[test]
 fn a_write_is_reported_when_visible_and_when_committed() {
     with_cluster(91, |world| async move {
+        world.await_filled("default").await;
         let leader = world.leader("default", "t/k").await;
         let (holders, _) = world.replicas("default", "t/k");
         let isolated = holders.into_iter().find(|at| *at != leader).unwrap();

@@ -72,10 +72,19 @@ impl Watcher {
         while self.complete < revision {
             self.receive().await;
         }
-        let mut events: Vec<_> = self.events.iter().collect();
-        // Events are ordered within a range, but not across ranges.
-        events.sort_by_key(|event| event.entry.as_ref().unwrap().revision);
-        events.into_iter().map(format_event).collect()
+        self.events.iter().map(format_event).collect()
+    }
+
+    /// The error that ends the watch, if it does so within `timeout`.
+    pub async fn error_within(&mut self, timeout: std::time::Duration) -> Option<tonic::Status> {
+        let error = async {
+            loop {
+                if let Err(status) = self.messages.next().await.expect("a message") {
+                    return status;
+                }
+            }
+        };
+        tokio::time::timeout(timeout, error).await.ok()
     }
 
     /// The request that resumes this watch at another node.
@@ -202,7 +211,6 @@ fn a_watch_resumes_at_another_node() {
                 watcher.receive().await;
             }
             events.append(&mut watcher.events);
-            events.sort_by_key(|event| event.entry.as_ref().unwrap().revision);
             assert_eq!(events.iter().map(format_event).collect::<Vec<_>>(), wanted);
         }
     });

@@ -99,6 +99,20 @@ impl TestCluster {
         .await;
     }
 
+    /// Waits until every replica of a keyspace is open and serves weak reads.
+    pub async fn await_filled(&self, keyspace: &str) {
+        let is_filled = |node: &RaftNode| {
+            let catalog = node.catalog();
+            let ranges = catalog.keyspace(keyspace).unwrap().ranges.iter();
+            let mut held = ranges.filter(|range| range.replicas.contains(&node.node_id()));
+            held.all(|range| node.group(range.id).is_some_and(|it| !it.is_filling()))
+        };
+        eventually("the replicas are filled", || {
+            self.nodes.iter().all(is_filled)
+        })
+        .await;
+    }
+
     pub async fn create(&self, name: &str, options: v1::KeyspaceOptions) -> v1::Keyspace {
         let request = v1::CreateKeyspaceRequest {
             name: name.to_owned(),
