@@ -167,18 +167,24 @@ impl Gateway {
     }
 
     /// The dots that the client of a strong write has seen, encoded for the log entry. They come from its
-    /// causal context, or else from its session.
+    /// causal context, or else from its session. If the session is widened, sets `write.reads_state`
+    /// instead, so that the write waits for the session's writes and replaces them as committed values.
     pub(crate) fn encode_seen_dots(
         &self,
         keyspace: &KeyspaceView,
         user_key: &Bytes,
         sealed: Option<&Bytes>,
-        write: &Write<'_>,
+        write: &mut Write<'_>,
     ) -> Result<Bytes, GatewayError> {
         let is_mixed = keyspace.options.mode == Mode::Mixed;
         let Some(sealed) = sealed else {
             let wanted = write.session.proven(write.range.id);
-            let mut seen = wanted.dots;
+            write.reads_state |= write.session.is_widened(write.range.id);
+            let mut seen = if wanted.is_widened {
+                Dots::new()
+            } else {
+                wanted.dots
+            };
             if is_mixed {
                 // Include the revision, so that replaced values that the session had not seen can be counted.
                 seen.insert_all(Actor::LOG, &Intervals::up_to(wanted.revision.0));

@@ -80,7 +80,7 @@ fn seen_by_writer(update: &Update, done: &WriteResult) -> SessionSeen {
     let mut seen = SessionSeen {
         revision: done.committed.unwrap_or(Revision::ZERO),
         dots: done.dots.clone(),
-        is_coarse: false,
+        ..SessionSeen::default()
     };
     match update {
         Update::Put(_) | Update::Delete | Update::Linked(_) | Update::Assigned(_) => {}

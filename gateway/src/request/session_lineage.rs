@@ -52,6 +52,8 @@ pub(crate) fn translate(
             let is_partial = range.keys_inherited_from(ancestor).as_ref() != Some(&range.interval);
             let inherited = SeenWrites {
                 is_coarse: seen.is_coarse || is_partial || is_suspect,
+                // Before a merge, the log commits all dots that both parents have issued.
+                is_widened: seen.is_widened || is_suspect,
                 ..seen.clone()
             };
             token.record(range.id, &inherited);
@@ -63,7 +65,7 @@ pub(crate) fn translate(
         for range in possible {
             let wanted = unproven.entry(range).or_default();
             wanted.merge(&seen);
-            wanted.is_coarse = true;
+            (wanted.is_coarse, wanted.is_widened) = (true, true);
         }
     }
     unproven

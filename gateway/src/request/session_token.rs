@@ -4,7 +4,7 @@
 //! replica has caught up with a session once its committed state has reached that revision and its clock
 //! contains those dots. A token is bound to a cluster and a keyspace.
 //!
-//! A token's size is bounded. Above [`RANGE_INTERVALS_MAX`], the gaps between a range's dots are filled.
+//! A token's size is bounded. If it has too many intervals of dots, the gaps between them are filled.
 //! Above [`TOKEN_RANGES_MAX`], the entries with the lowest revisions are dropped, and a floor is raised that
 //! applies to every range without an entry. Both may require fresher state than necessary, but never older
 //! state. Dots have no such floor: a token that they would make longer than [`TOKEN_MAX_BYTES`] is marked as
@@ -23,11 +23,21 @@ use crate::request::opaque::{self, ClusterTag, Kind};
 pub const TOKEN_RANGES_MAX: usize = 512;
 /// Above this many intervals of dots for one range, the dots that the log has committed are dropped.
 pub const RANGE_INTERVALS_KEPT: usize = 8;
-/// Above this many intervals of dots for one range, the gaps between them are filled, which leaves one
+/// Above this many intervals of dots for one range, the gaps between them may be filled, which leaves one
 /// interval per incarnation of a node.
 pub const RANGE_INTERVALS_MAX: usize = 16;
+/// In a `mixed` keyspace, the ranges above [`RANGE_INTERVALS_MAX`] keep their gaps up to this many intervals
+/// in total. Such a token shrinks again once the log commits its dots.
+pub const MIXED_INTERVALS_MAX: usize = 1_024;
 /// Maximum size of a token that is accepted or issued.
 pub const TOKEN_MAX_BYTES: usize = 64 << 10;
+
+/// The encoded precision of an entry that is not coarse.
+const EXACT: u8 = 0;
+/// The encoded precision of a widened entry, and of every coarse one before cluster version 10.
+const WIDENED: u8 = 1;
+/// The encoded precision of an entry that is coarse but not widened.
+const INCOMPLETE: u8 = 2;
 
 /// The short identity of a keyspace, with its incarnation, that is put into tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,9 +61,11 @@ pub struct SeenWrites {
     /// The dots of writes that the log may not have committed yet.
     pub dots: Dots,
     /// Whether the dots are inexact: some were replaced by the revision, gaps were filled, or they come from
-    /// a range that had only some of the keys. Such dots determine which writes a replica must have, but not
-    /// which ones a write may replace.
+    /// a range that had only some of the keys. Only a replica that has caught up with them has all the values
+    /// that a write must replace.
     pub is_coarse: bool,
+    /// Whether the dots may include uncommitted writes that the client has not seen. Implies `is_coarse`.
+    pub is_widened: bool,
 }
 
 impl SeenWrites {
@@ -70,7 +82,7 @@ impl SeenWrites {
         SeenWrites {
             revision: Revision(log.map_or(0, Intervals::top)),
             dots: context.without_actor(Actor::LOG),
-            is_coarse: false,
+            ..SeenWrites::default()
         }
     }
 
@@ -79,13 +91,27 @@ impl SeenWrites {
         self.revision = self.revision.max(other.revision);
         self.dots.union(&other.dots);
         self.is_coarse |= other.is_coarse;
+        self.is_widened |= other.is_widened;
     }
 
-    fn enforce_limit(&mut self) {
-        if self.dots.intervals() > RANGE_INTERVALS_MAX {
-            let filled = self.dots.without_gaps();
-            self.is_coarse |= filled != self.dots;
-            self.dots = filled;
+    /// Leaves one interval per actor, from its lowest counter to its highest.
+    fn fill_gaps(&mut self) {
+        let mut below = Dots::new();
+        for (actor, counters) in self.dots.actors() {
+            let last = counters.lowest().unwrap_or(0).saturating_sub(1);
+            below.insert_all(actor, &Intervals::up_to(last));
+        }
+        let filled = self.dots.without_gaps().without(&below);
+        if self.dots.union(&filled) {
+            (self.is_coarse, self.is_widened) = (true, true);
+        }
+    }
+
+    fn precision(&self) -> u8 {
+        match (self.is_coarse, self.is_widened) {
+            (_, true) => WIDENED,
+            (true, false) => INCOMPLETE,
+            (false, false) => EXACT,
         }
     }
 }
@@ -135,7 +161,7 @@ impl SessionToken {
         for _ in 0..count {
             let range = RangeId(body.try_get_u64().ok()?);
             let revision = Revision(body.try_get_u64().ok()?);
-            let is_coarse = read_bool(&mut body)?;
+            let precision = body.try_get_u8().ok().filter(|byte| *byte <= INCOMPLETE)?;
             let dots_bytes = usize::from(body.try_get_u16().ok()?);
             if body.remaining() < dots_bytes {
                 return None;
@@ -146,8 +172,9 @@ impl SessionToken {
             };
             let seen = SeenWrites {
                 revision,
+                is_coarse: precision != EXACT,
+                is_widened: precision == WIDENED && !dots.is_empty(),
                 dots,
-                is_coarse,
             };
             ranges.insert(range, seen);
         }
@@ -195,7 +222,7 @@ impl SessionToken {
             for ((range, seen), (dots, bytes)) in self.ranges.iter().zip(dots) {
                 body.put_u64(range.0);
                 body.put_u64(seen.revision.0);
-                body.put_u8(u8::from(seen.is_coarse));
+                body.put_u8(seen.precision());
                 body.put_u16(bytes);
                 body.put_slice(&dots);
             }
@@ -244,7 +271,6 @@ impl SessionToken {
         let entry = self.ranges.entry(range).or_default();
         entry.revision = entry.revision.max(floor);
         entry.merge(seen);
-        entry.enforce_limit();
         self.enforce_limit();
     }
 
@@ -258,9 +284,27 @@ impl SessionToken {
         if let Some(entry) = self.ranges.get_mut(&range)
             && uncommitted != entry.dots
         {
+            entry.is_widened &= !uncommitted.is_empty();
             entry.dots = uncommitted;
             entry.is_coarse = true;
             entry.revision = entry.revision.max(revision);
+        }
+    }
+
+    /// Fills the gaps of the ranges above [`RANGE_INTERVALS_MAX`], if they have more than `total_max`
+    /// intervals together.
+    pub fn limit_intervals(&mut self, total_max: usize) {
+        let is_long = |seen: &&mut SeenWrites| seen.dots.intervals() > RANGE_INTERVALS_MAX;
+        let long: Vec<_> = self.ranges.values_mut().filter(is_long).collect();
+        if long.iter().map(|seen| seen.dots.intervals()).sum::<usize>() > total_max {
+            long.into_iter().for_each(SeenWrites::fill_gaps);
+        }
+    }
+
+    /// Marks all coarse entries as widened, so that nodes before cluster version 10 can decode the token.
+    pub fn widen_coarse_entries(&mut self) {
+        for seen in self.ranges.values_mut() {
+            seen.is_widened = seen.is_coarse;
         }
     }
 
@@ -276,7 +320,6 @@ impl SessionToken {
         for range in range_ids {
             let mut required = self.required(range);
             required.merge(&other.required(range));
-            required.enforce_limit();
             self.ranges.insert(range, required);
         }
         self.floor = floor;
@@ -406,11 +449,17 @@ mod tests {
         let mut token = SessionToken::default();
         for counter in 1..=100_000 {
             token.record(RangeId(1), &dots(&[counter * 3]));
+            token.limit_intervals(0);
             let required = token.required(RangeId(1)).dots;
             assert!(required.contains(Dot::new(actor(3), counter * 3)));
         }
-        assert!(token.required(RangeId(1)).is_coarse);
-        assert!(token.encode(binding()).len() < 200);
+        let sealed = token.encode(binding());
+        assert!(sealed.len() < 200);
+        let required = SessionToken::decode(binding(), &sealed)
+            .unwrap()
+            .required(RangeId(1));
+        assert!(required.is_coarse && required.is_widened);
+        assert!(!required.dots.contains(Dot::new(actor(3), 2)));
     }
 
     #[test]
@@ -439,7 +488,11 @@ mod tests {
         token.drop_committed_dots(RangeId(1), dots(&[9]).dots, Revision(50));
         let required = token.required(RangeId(1));
         assert_eq!((required.revision, required.dots.len()), (Revision(50), 1));
-        assert!(required.is_coarse);
+        assert!(required.is_coarse && !required.is_widened);
+        assert_eq!(
+            SessionToken::decode(binding(), &token.encode(binding())).unwrap(),
+            token
+        );
     }
 
     #[test]

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_cluster::catalog::KeyspaceView;
+use quorate_cluster::version::ONE_COPY_VERSION;
 use quorate_eventual::{SessionDots, SessionRequirement};
 use quorate_proto::v1;
 use quorate_raft::Group;
@@ -26,7 +27,8 @@ use crate::request::key::identity_of;
 use crate::request::receipt::Timing;
 use crate::request::session_lineage::{self, UnprovenEntries};
 use crate::request::session_token::{
-    Binding, KeyspaceTag, RANGE_INTERVALS_KEPT, SeenWrites, SessionToken,
+    Binding, KeyspaceTag, MIXED_INTERVALS_MAX, RANGE_INTERVALS_KEPT, RANGE_INTERVALS_MAX,
+    SeenWrites, SessionToken,
 };
 use crate::routing::leader::AttemptError;
 use crate::strong::read_point::{CATCH_UP_TIMEOUT, ReadRequirement, ReadSnapshot};
@@ -60,6 +62,8 @@ pub(crate) struct Session {
     best_available: bool,
     /// Whether committed state includes eventual writes, whose dots the log did not assign.
     is_mixed: bool,
+    /// Whether nodes before cluster version 10 may have to decode the token.
+    has_old_readers: bool,
 }
 
 /// The parameters of a read of the eventual store.
@@ -81,6 +85,7 @@ impl Session {
             sealed: Bytes::new(),
             best_available: false,
             is_mixed: false,
+            has_old_readers: true,
         }
     }
 
@@ -109,6 +114,7 @@ impl Session {
             sealed,
             best_available: consistency.best_available,
             is_mixed: false,
+            has_old_readers: true,
         })
     }
 
@@ -146,12 +152,13 @@ impl Session {
     /// Whether part of its requirement for a range may come from an unrelated range.
     fn is_inferred(&self, range: RangeId) -> bool {
         let token = self.token.as_ref();
-        self.has_unproven(range) || token.is_some_and(|token| token.is_at_floor(range))
+        self.unproven.contains_key(&range) || token.is_some_and(|token| token.is_at_floor(range))
     }
 
-    /// Whether it requires dots of a range that no write may replace; see [`UnprovenEntries`].
-    pub(crate) fn has_unproven(&self, range: RangeId) -> bool {
-        self.unproven.contains_key(&range)
+    /// Whether it may require uncommitted writes of a range that it has not seen. A strong write then cannot
+    /// list the dots that it replaces, and must wait until the log has committed them.
+    pub(crate) fn is_widened(&self, range: RangeId) -> bool {
+        self.required(range).is_widened
     }
 
     /// Its token after each range has committed, by the given revision, all writes that the session has seen
@@ -167,7 +174,7 @@ impl Session {
         for (range, revision) in ranges {
             token.drop_committed_dots(range, Dots::new(), revision);
         }
-        token.encode(self.binding)
+        self.seal(token)
     }
 
     /// The state that a replica of a range must have; empty if there is no session.
@@ -268,13 +275,11 @@ impl Session {
         };
         let mut token = token.clone();
         token.record(range, seen);
-        let dots = token.required(range).dots;
-        if let Some(group) = group.filter(|_| dots.intervals() > RANGE_INTERVALS_KEPT) {
-            let uncommitted = group.uncommitted(None, &dots);
-            // Read the revision afterwards, so that it covers all dots that are dropped.
-            token.drop_committed_dots(range, uncommitted, group.last_committed());
+        let intervals = token.required(range).dots.intervals();
+        if let Some(group) = group.filter(|_| intervals > RANGE_INTERVALS_KEPT) {
+            drop_committed_dots(&mut token, group);
         }
-        token.encode(self.binding)
+        self.seal(token)
     }
 
     /// Merges `tokens` into this session's token; empty if there is no session.
@@ -289,8 +294,29 @@ impl Session {
                 token.merge(&other);
             }
         }
+        self.seal(token)
+    }
+
+    /// Encodes a token for the client, within its size limits.
+    fn seal(&self, mut token: SessionToken) -> Bytes {
+        token.limit_intervals(if self.is_mixed {
+            MIXED_INTERVALS_MAX
+        } else {
+            0
+        });
+        if self.has_old_readers {
+            token.widen_coarse_entries();
+        }
         token.encode(self.binding)
     }
+}
+
+/// Replaces the dots that a replica has committed by its revision.
+fn drop_committed_dots(token: &mut SessionToken, group: &Group) {
+    let range = group.range_id();
+    let uncommitted = group.uncommitted(None, &token.required(range).dots);
+    // Read the revision afterwards, so that it covers all dots that are dropped.
+    token.drop_committed_dots(range, uncommitted, group.last_committed());
 }
 
 /// Describes missing writes, for a receipt or an error.
@@ -324,8 +350,25 @@ impl Gateway {
         if let Some(token) = &mut session.token {
             let catalog = self.node().catalog();
             session.unproven = session_lineage::translate(token, &catalog, keyspace);
+            session.has_old_readers = catalog.cluster_version() < ONE_COPY_VERSION;
+            if session.is_mixed {
+                self.shorten_token(token);
+            }
         }
         Ok(session)
+    }
+
+    /// Drops the committed dots of long and widened entries. A request for several ranges would otherwise
+    /// keep them, because it merges the tokens of its parts.
+    fn shorten_token(&self, token: &mut SessionToken) {
+        let groups: Vec<Arc<Group>> = token
+            .ranges()
+            .filter(|(_, seen)| seen.is_widened || seen.dots.intervals() > RANGE_INTERVALS_MAX)
+            .filter_map(|(range, _)| self.node().group(range))
+            .collect();
+        for group in groups {
+            drop_committed_dots(token, &group);
+        }
     }
 
     /// Advances the log of a range to a revision that a session may have seen in another range. The

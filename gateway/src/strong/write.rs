@@ -135,8 +135,7 @@ impl Gateway {
         let context = Self::write_context(keyspace, operation, consistency, context)?;
         let session = self.session(keyspace, consistency)?;
         let (range, key) = range_of(keyspace, key, &context)?;
-        // A write replaces unproven dots only by waiting until the log has committed them.
-        let reads_state = operation != Operation::Write || session.has_unproven(range.id);
+        let reads_state = operation != Operation::Write;
         Ok(Write {
             range,
             key,
@@ -355,7 +354,7 @@ impl Gateway {
         let mut write = self.prepare_write(keyspace, &request.key, level_request, id, context)?;
         let attach = self.attach(keyspace, &mut write, request.lease).await?;
         let seen =
-            self.encode_seen_dots(keyspace, &request.key, request.context.as_ref(), &write)?;
+            self.encode_seen_dots(keyspace, &request.key, request.context.as_ref(), &mut write)?;
         let operation = || {
             command::Operation::Put(internal::Write {
                 key: write.key.clone(),
@@ -442,9 +441,9 @@ impl Gateway {
                 .await;
         }
         let id = request.request_id.as_ref();
-        let write = self.prepare_write(keyspace, &request.key, level_request, id, context)?;
+        let mut write = self.prepare_write(keyspace, &request.key, level_request, id, context)?;
         let seen =
-            self.encode_seen_dots(keyspace, &request.key, request.context.as_ref(), &write)?;
+            self.encode_seen_dots(keyspace, &request.key, request.context.as_ref(), &mut write)?;
         let operation = || delete_operation(write.key.clone(), seen.clone(), expected);
         let resend = || {
             Request::Delete(v1::DeleteRequest {

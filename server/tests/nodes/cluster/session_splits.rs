@@ -1,5 +1,6 @@
 //! Session tokens and contexts across splits and merges. Two ranges issue the same dots for different
-//! writes, so a dot of one must never replace a write of the other.
+//! writes, so a dot of one must never replace a write of the other. Neither must the dots with which a long
+//! session's token fills its gaps.
 
 use std::time::Duration;
 
@@ -284,4 +285,54 @@ fn a_node_that_missed_the_whole_lineage_does_not_reuse_dots() {
         tokio::time::sleep(CONVERGENCE).await;
         assert_eq!(committed(&world, "z").await, ["z"]);
     });
+}
+
+/// A session and another client take turns at an isolated replica. Returns the session.
+async fn interleave(world: &TestCluster, nodes: &Replicas, turns: usize) -> Client {
+    world.isolate(nodes.lagging);
+    tokio::time::sleep(CONVERGENCE).await;
+    let (mut session, mut other) = (Client::with_session(), Client::default());
+    for turn in 0..turns {
+        for (client, name) in [(&mut session, "own"), (&mut other, "other")] {
+            let key = format!("{name}/{turn}");
+            client.put(world, nodes.lagging, &key, name).await.unwrap();
+        }
+    }
+    session
+}
+
+#[test]
+fn a_long_session_replaces_its_own_writes_and_no_others() {
+    // Only the longer session has its gaps filled.
+    for (turns, is_exact) in [(20, true), (1_030, false)] {
+        with_cluster(407, async |world| {
+            let nodes = create(&world).await;
+            let mut session = interleave(&world, &nodes, turns).await;
+            let levels = ["linearizable", "eventual", "linearizable@200 > eventual"];
+            for (turn, at) in (1..).zip(levels) {
+                for key in [format!("own/{turn}"), format!("other/{turn}")] {
+                    let mut copy = session.clone();
+                    let written = copy.put_at(&world, nodes.current, &key, "new", at).await;
+                    assert_eq!(written.is_ok(), is_exact, "{key} at {at}: {written:?}");
+                }
+            }
+            heal(&world).await;
+            for (turn, at) in (1..).zip(levels) {
+                let found = committed(&world, &format!("other/{turn}")).await;
+                assert!(found.contains(&"other".to_owned()), "{at}: {found:?}");
+                let own = format!("own/{turn}");
+                if !is_exact {
+                    session
+                        .put_at(&world, nodes.current, &own, "new", at)
+                        .await
+                        .unwrap();
+                }
+                let got = session
+                    .get(&world, nodes.current, &own, "linearizable")
+                    .await;
+                assert_eq!(values(&got.unwrap()), ["new"], "{at}");
+            }
+            assert!(session.token.len() < 200, "{} bytes", session.token.len());
+        });
+    }
 }
