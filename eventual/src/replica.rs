@@ -362,7 +362,8 @@ impl Replica {
         index: u64,
         changes: &mut Vec<Change>,
     ) -> Option<Record> {
-        let dots = deltas.iter().map(|delta| delta.dot);
+        let writes = deltas.iter().filter(|delta| !delta.is_no_op());
+        let dots = writes.map(|delta| delta.dot);
         let new = state.visible.new_dots(&before.record, &state.clock, dots);
         let is_collected = is_planted(Bug::ReviveCollected) && !before.is_stored;
         let outcome = if is_planted(Bug::AcceptReplaced) || is_collected {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_storage::engine::Change;
-use quorate_types::causal::Record;
+use quorate_types::causal::{Delta, Dot, Record};
 use quorate_types::key::key_of_record;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{KeyInterval, RangeId};
@@ -111,6 +111,21 @@ impl Transfer {
         }
     }
 
+    /// What the successor stores for a hint. For a key of another range this is a no-op with the same dot,
+    /// because sessions wait for that dot in both ranges. If two primaries have the write, their clocks pass
+    /// the dot on even while one is down. A link's dots must only arrive with their writes.
+    fn inherited_hint(&self, dot: Dot, hint: Hint) -> Option<Hint> {
+        if self.keys.contains(&hint.key) {
+            return Some(hint);
+        }
+        (hint.holders.len() < 2 && !dot.actor.is_link()).then(|| Hint {
+            key: self.keys.start.clone(),
+            delta: Delta::no_op(dot).encode(),
+            required_copies: 0,
+            holders: hint.holders,
+        })
+    }
+
     /// The step that repeats a change of the ancestor's table in the successor, if it concerns keys that
     /// were already copied.
     fn mirrored(&self, rows: RowKeys, change: &Change) -> Option<Step> {
@@ -129,7 +144,7 @@ impl Transfer {
         let Some(value) = value else {
             return Some(Step::DeleteHints { dots: vec![dot] });
         };
-        let hint = Hint::decode(value).filter(|hint| self.keys.contains(&hint.key))?;
+        let hint = self.inherited_hint(dot, Hint::decode(value)?)?;
         let hints = vec![(dot, hint)];
         Some(Step::StoreHints { hints })
     }
@@ -394,7 +409,9 @@ impl Replica {
             let dot = RowKeys::dot_of(&row).ok_or(EventualError::CorruptRow("hint key"))?;
             let hint = Hint::decode(version.value).ok_or(EventualError::CorruptRow("hint"))?;
             bytes += hint.bytes();
-            if transfer.keys.contains(&hint.key) && !is_planted(Bug::SuccessorsWithoutHints) {
+            if let Some(hint) = transfer.inherited_hint(dot, hint)
+                && !is_planted(Bug::SuccessorsWithoutHints)
+            {
                 hints.push((dot, hint));
             }
         }

@@ -1,8 +1,9 @@
 //! Closes the gaps that a split leaves in the clock of a successor.
 //!
 //! A write that only stand-ins had at the split is later delivered to the successor that has its key. The
-//! other successor never receives that *foreign* dot. Its clock would keep a gap, which keeps deleted keys from
-//! being collected, and sessions that have seen the write would wait for it forever.
+//! other successor receives that *foreign* dot as a best-effort hint without a value (`replica::transfer`). If
+//! that hint is lost, its clock keeps a gap, which keeps deleted keys from being collected, and sessions that
+//! have seen the write would wait for it forever.
 //!
 //! So once no node has hints, the responsible primary checks that it knows every dot that was issued. If not,
 //! it repairs with all other primaries and closes those dots, in a `mixed` range through the log. The

@@ -30,6 +30,23 @@ pub struct Delta {
 }
 
 impl Delta {
+    /// A write that changes no value. It only adds `dot` to the clock of a replica that accepts it.
+    pub const fn no_op(dot: Dot) -> Self {
+        Self {
+            dot,
+            context: Dots::new(),
+            value: None,
+            timestamp: Timestamp(0),
+            expiry: None,
+            author: Author::NONE,
+        }
+    }
+
+    /// Whether [`Delta::no_op`] created it.
+    pub fn is_no_op(&self) -> bool {
+        *self == Self::no_op(self.dot)
+    }
+
     /// The value as a record holds it; none for a delete.
     pub fn live_value(&self) -> Option<Value> {
         self.value.clone().map(|payload| Value {

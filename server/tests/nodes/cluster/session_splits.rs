@@ -9,11 +9,12 @@ use quorate_gateway::GatewayError;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::Reason;
 use quorate_types::limits::RANGE_ANCESTORS_MAX;
+use tokio::time::Instant;
 use tonic::Code;
 
 use crate::cluster::merges::merge;
 use crate::cluster::mixed_splits::mixed;
-use crate::cluster::splits::{KEYSPACE, await_settled, split};
+use crate::cluster::splits::{KEYSPACE, await_settled, ranges, split};
 use crate::cluster::world::{TestCluster, get, level, with_cluster};
 
 /// Timeout of a request that may be refused.
@@ -235,8 +236,7 @@ fn a_token_of_one_parent_does_not_erase_writes_of_the_other_after_a_merge() {
         other.put(&world, nodes.current, "z", "z").await.unwrap();
         merge(&world, "m").await;
         await_settled(&world).await;
-        let holders = world.replicas(KEYSPACE, "z").0;
-        let stand_in = (0..4).find(|node| !holders.contains(node)).unwrap();
+        let stand_in = stand_in_of(&world, "z");
         world.isolate(stand_in);
         tokio::time::sleep(CONVERGENCE).await;
         let written = session.put(&world, stand_in, "z", "session").await;
@@ -333,6 +333,60 @@ fn a_long_session_replaces_its_own_writes_and_no_others() {
                 assert_eq!(values(&got.unwrap()), ["new"], "{at}");
             }
             assert!(session.token.len() < 200, "{} bytes", session.token.len());
+        });
+    }
+}
+
+/// The node without a replica of the range that has `key`.
+fn stand_in_of(world: &TestCluster, key: &str) -> usize {
+    let holders = world.replicas(KEYSPACE, key).0;
+    (0..4).find(|node| !holders.contains(node)).unwrap()
+}
+
+#[test]
+fn a_write_that_a_stand_in_held_during_a_split_blocks_neither_half() {
+    for (mode, strongest) in [("eventual", "eventual"), ("mixed", "linearizable")] {
+        with_cluster(408, async |world| {
+            let mode = mode.to_owned();
+            world
+                .create(
+                    KEYSPACE,
+                    v1::KeyspaceOptions {
+                        mode,
+                        ..mixed("siblings")
+                    },
+                )
+                .await;
+            tokio::time::sleep(CONVERGENCE).await;
+            let holders = world.replicas(KEYSPACE, "a").0;
+            let (up, down, stand_in) = (holders[0], holders[1], stand_in_of(&world, "a"));
+            Client::default()
+                .put(&world, up, "m", "first")
+                .await
+                .unwrap();
+            world.isolate(stand_in);
+            tokio::time::sleep(CONVERGENCE).await;
+            let mut session = Client::with_session();
+            session.put(&world, stand_in, "a", "hinted").await.unwrap();
+            let request = v1::SplitRangeRequest {
+                keyspace: KEYSPACE.to_owned(),
+                key: "m".into(),
+            };
+            world.gateways[up]
+                .split_range(&request, Instant::now() + CONVERGENCE)
+                .await
+                .unwrap();
+            tokio::time::sleep(CONVERGENCE).await;
+            assert_eq!(ranges(&world, up).len(), 2);
+            world.network.heal();
+            world.isolate(down);
+            tokio::time::sleep(CONVERGENCE * 2).await;
+            for at in ["session", strongest] {
+                for (key, expected) in [("a", &["hinted"][..]), ("m", &["first"]), ("z", &[])] {
+                    let got = session.get(&world, up, key, at).await;
+                    assert_eq!(values(&got.unwrap()), expected, "{key} at {at}");
+                }
+            }
         });
     }
 }
