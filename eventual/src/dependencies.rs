@@ -113,6 +113,8 @@ pub struct RangePlacement {
     pub expires_whole_counters: bool,
     /// Whether the range has a Raft log that absorbs eventual writes (mode `mixed`).
     pub has_log: bool,
+    /// Whether all replicas of that log can absorb the dots above a gap in a clock.
+    pub absorbs_above_gaps: bool,
     /// Its ancestors: ranges that have ended and had its keys.
     pub ancestors: Vec<RangeId>,
     /// The ranges that will take over its keys; empty unless it is about to end.

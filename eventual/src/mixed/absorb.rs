@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
+use quorate_types::causal::Dots;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{RangeId, Task};
 use tokio::task::AbortHandle;
@@ -161,7 +162,7 @@ impl Inner {
             }
             // The base asserts that the log has all keys, so omit it if any were skipped.
             let base = next.base.filter(|_| reserved.items.is_empty());
-            let base = base.map(|base| base.to_bytes());
+            let base = base.map(|clock| self.dots_to_commit(replica.range, &clock).to_bytes());
             if let Err(error) = self.commit_keys(replica.range, &small, &large, base).await {
                 replica.requeue_for_absorption(small.items, small.since);
                 // A large key goes to the back of the queue, so that it cannot block the others.
@@ -182,6 +183,23 @@ impl Inner {
             }
         }
         Ok(absorbed)
+    }
+
+    /// The part of the leader's clock that ends a round: its base, and the dots above a gap that the log
+    /// lacks. A gap can last as long as a node is down, and the log would not learn the dots of deletes and
+    /// overwritten values meanwhile, for which sessions wait. A link's gaps are permanent.
+    fn dots_to_commit(&self, range: RangeId, clock: &Dots) -> Dots {
+        let mut dots = clock.gapless();
+        if dots != *clock
+            && self.placement(range).is_ok_and(|it| it.absorbs_above_gaps)
+            && let Some((committed, _)) = self.committed_state.taken_in(range)
+        {
+            let missing = clock.without(&committed);
+            for (actor, counters) in missing.actors().filter(|(actor, _)| !actor.is_link()) {
+                dots.insert_all(actor, counters);
+            }
+        }
+        dots
     }
 
     /// Commits the small keys in one entry, then the large ones. The last entry carries the base.

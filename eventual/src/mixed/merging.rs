@@ -58,6 +58,8 @@ impl Inner {
         if let Some(merge) = &placement.merge
             && merge.must_collect_old_dots
         {
+            // A primary that has just failed still counts as reachable.
+            self.compare_with_all(&replica, &placement).await?;
             let reports = self
                 .query_incarnations(&replica, &placement, merge.number)
                 .await?;

@@ -255,7 +255,7 @@ pub(crate) struct Absorption {
     pub(crate) items: Vec<(Bytes, Bytes)>,
     /// When each key was queued.
     pub(crate) since: Vec<Instant>,
-    /// The clock's base at the start of the round, if these keys complete the round.
+    /// The clock at the start of the round, including the dots above its base, if these keys complete the round.
     pub(crate) base: Option<Dots>,
     /// Whether this is the last entry of the round.
     pub(crate) is_last: bool,
@@ -267,7 +267,7 @@ impl State {
         if let Some(round) = self.overlay.round.take() {
             return Some(round);
         }
-        let base = self.clock.base();
+        let base = self.clock.dots().clone();
         if self.overlay.absorb_queue.is_empty()
             && self.overlay.proposed_base.as_ref() == Some(&base)
         {

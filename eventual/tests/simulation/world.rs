@@ -103,6 +103,7 @@ impl Placements for Catalog {
             policy,
             expires_whole_counters: policy.has_counters(),
             has_log: false,
+            absorbs_above_gaps: false,
             ancestors: Vec::new(),
             keys: quorate_types::KeyInterval::default(),
             successors: Vec::new(),

@@ -10,6 +10,7 @@ use quorate_cluster::catalog::{CatalogView, RangeView};
 use quorate_cluster::clock_offsets::exceeds_max_offset;
 use quorate_cluster::merges::{next_aligning_move, with_old_dots};
 use quorate_cluster::transport::CallError;
+use quorate_cluster::version::ONE_COPY_VERSION;
 use quorate_eventual::quorum::Holders;
 use quorate_eventual::{
     CommittedState, EventualDependencies, EventualError, EventualNode, EventualOptions, KeysPage,
@@ -467,6 +468,7 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
                 policy: keyspace.options.conflict,
                 expires_whole_counters: catalog.expires_whole_counters(keyspace.options.conflict),
                 has_log: keyspace.options.mode == Mode::Mixed,
+                absorbs_above_gaps: catalog.cluster_version() >= ONE_COPY_VERSION,
                 ancestors: range.lineage.ancestors.clone(),
                 successors: range.lineage.successors.clone(),
                 merge: merge_progress(catalog, range),

@@ -292,13 +292,10 @@ impl CommittedState {
         })
     }
 
-    /// Merges the base of a view. The log must have absorbed all keys of that view as they were when the base
-    /// was read, or later.
+    /// Merges the base of a view's clock, and any of its dots above a gap. The log must have absorbed all keys
+    /// of that view as they were when the clock was read, or later.
     pub fn merge(&mut self, at: LogPosition, base: &Dots) {
-        if self
-            .clock
-            .merge(&Clock::from_dots(cap_context(base, at).gapless()))
-        {
+        if self.clock.merge(&Clock::from_dots(cap_context(base, at))) {
             self.clock_changed = true;
             self.settle(at);
         }

@@ -15,7 +15,7 @@ use tonic::Code;
 use crate::cluster::merges::merge;
 use crate::cluster::mixed_splits::mixed;
 use crate::cluster::splits::{KEYSPACE, await_settled, ranges, split};
-use crate::cluster::world::{TestCluster, get, level, with_cluster};
+use crate::cluster::world::{TestCluster, eventually, get, level, with_cluster};
 
 /// Timeout of a request that may be refused.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -389,4 +389,56 @@ fn a_write_that_a_stand_in_held_during_a_split_blocks_neither_half() {
             }
         });
     }
+}
+
+#[test]
+fn a_merge_that_loses_a_node_stops_no_session() {
+    with_cluster(409, async |world| {
+        create(&world).await;
+        split(&world, KEYSPACE, "m").await;
+        await_settled(&world).await;
+        let holders = world.replicas(KEYSPACE, "a").0;
+        let request = v1::MergeRangeRequest {
+            keyspace: KEYSPACE.to_owned(),
+            key: "m".into(),
+        };
+        let gateway = &world.gateways[holders[0]];
+        gateway
+            .merge_range(&request, Instant::now() + CONVERGENCE)
+            .await
+            .unwrap();
+        eventually("all nodes share the ranges' counters", || {
+            let catalog = gateway.node().catalog();
+            let merge = &catalog.keyspace(KEYSPACE).unwrap().ranges[0].lineage.merge;
+            merge.as_ref().is_some_and(|it| !it.old_names.is_empty())
+        })
+        .await;
+        world.isolate(holders[2]);
+        tokio::time::sleep(TIMEOUT * 3).await;
+        let mut session = Client::with_session();
+        // The merge is aborted within 15 s.
+        for second in 0..20 {
+            let value = second.to_string();
+            for key in ["a", "z"].repeat(20) {
+                session
+                    .put_at(&world, holders[0], key, &value, "eventual")
+                    .await
+                    .unwrap();
+            }
+            tokio::time::sleep(TIMEOUT).await;
+            for at in ["session", "linearizable"] {
+                for (key, count) in [("a", 1), ("b", 0), ("y", 0), ("z", 1)] {
+                    let got = session.get(&world, holders[1], key, at).await;
+                    assert_eq!(
+                        values(&got.unwrap()),
+                        vec![value.clone(); count],
+                        "{key} at {at}"
+                    );
+                }
+            }
+        }
+        let halves = ranges(&world, holders[0]);
+        let report = world.eventual_stores[holders[0]].report(halves[1]).unwrap();
+        assert!(report.gaps > 0, "the counters were never shared");
+    });
 }
