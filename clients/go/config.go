@@ -113,7 +113,7 @@ func (c *Client) LiveConfig(ctx context.Context, prefix string, options ConfigOp
 	}
 	ctx, l.cancel = context.WithCancel(c.link.lifetime)
 	changed := newWakeup()
-	l.tasks.Go(func() { c.notifyChanges(ctx, changed, reader.prefix) })
+	l.tasks.Go(func() { c.notifyChanges(ctx, changed, reader.prefix, PerRange()) })
 	l.tasks.Go(func() { c.notifyChanges(ctx, changed, reader.rolloutKey(), OneKey()) })
 	l.tasks.Go(func() { l.reporter.run(ctx, c, reader.dir+"instance/"+reader.instance) })
 	l.tasks.Go(func() { l.follow(ctx, changed) })

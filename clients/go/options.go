@@ -51,6 +51,7 @@ type settings struct {
 	keysOnly      bool
 	oneKey        bool
 	previous      bool
+	perRange      bool
 	positions     []Position
 }
 
@@ -193,4 +194,10 @@ func After(positions []Position) Option {
 // Previous includes the previous entry in each event. For Watch.
 func Previous() Option {
 	return Option{"Previous", watches, func(s *settings) error { s.previous = true; return nil }}
+}
+
+// PerRange orders events only within each range, so that no range waits for another. A transaction may then arrive in
+// parts. Resume with After, not with From. For Watch.
+func PerRange() Option {
+	return Option{"PerRange", watches, func(s *settings) error { s.perRange = true; return nil }}
 }

@@ -21,8 +21,8 @@ const (
 	idleTimeoutMax = 3 * progressTime
 )
 
-// Watch is an active watch. It delivers each committed put and delete exactly once, in order per key. If its connection
-// or node fails, it resumes on another node. Only one goroutine may read from it at a time.
+// Watch is an active watch. It delivers each committed put and delete exactly once, in revision order. If its
+// connection or node fails, it resumes on another node. Only one goroutine may read from it at a time.
 type Watch struct {
 	messages chan *pb.WatchResponse
 	cancel   context.CancelFunc
@@ -40,7 +40,7 @@ type Watch struct {
 // Watch watches the keys that start with prefix, until ctx is done or the watch is closed. Every write acknowledged
 // after it returns is delivered. It returns an *Error if no server accepts the watch within Options.Timeout.
 //
-// Options: OneKey, Between, From, After, Previous.
+// Options: OneKey, Between, From, After, Previous, PerRange.
 func (c *Client) Watch(ctx context.Context, prefix string, options ...Option) (*Watch, error) {
 	set, err := readOptions(watches, options)
 	if err != nil {
@@ -48,7 +48,7 @@ func (c *Client) Watch(ctx context.Context, prefix string, options ...Option) (*
 	}
 	request := &pb.WatchRequest{
 		Keyspace: c.keyspace, Start: []byte(set.start), End: []byte(set.end), FromRevision: set.revision,
-		Previous: set.previous, ProgressIntervalMs: uint32(progressTime.Milliseconds()),
+		Previous: set.previous, PerRange: set.perRange, ProgressIntervalMs: uint32(progressTime.Milliseconds()),
 	}
 	if set.oneKey {
 		request.Key = []byte(prefix)

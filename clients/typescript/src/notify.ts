@@ -43,7 +43,7 @@ export async function notifyChanges(
 ): Promise<void> {
   while (!signal.aborted) {
     try {
-      const watch = await client.watch(prefix, { key, signal });
+      const watch = await client.watch(prefix, { key, signal, perRange: true });
       changed.set(); // For changes from before the watch started.
       for await (const { entry } of watch) {
         if (key !== undefined || !Buffer.from(entry.key).toString().startsWith(RESERVED_PREFIX)) changed.set();

@@ -35,6 +35,11 @@ export interface WatchOptions {
   positions?: readonly WatchPosition[];
   /** Include the previous entry in each event. */
   previous?: boolean;
+  /**
+   * Order events only within each range, so that no range waits for another. A transaction may then arrive in parts.
+   * Resume with `positions`, not with `from`.
+   */
+  perRange?: boolean;
   /** Aborts the watch, which then rejects with the reason `ABORTED`. */
   signal?: AbortSignal;
 }
@@ -73,7 +78,7 @@ export class WatchEvent {
 type Message = MessageShape<typeof wire.WatchResponseSchema>;
 
 /**
- * An active watch. It yields each committed put and delete exactly once, in order per key, and waits indefinitely for
+ * An active watch. It yields each committed put and delete exactly once, in revision order, and waits indefinitely for
  * the next event. If its connection or node fails, it resumes on another node. Leaving a `for await` loop closes it.
  *
  * Rejects if it cannot resume. The reason `REVISION_COLLECTED` means that it was disconnected for longer than the
@@ -114,6 +119,7 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
       end: data(options.end ?? "", "end"),
       fromRevision: options.from,
       previous: options.previous,
+      perRange: options.perRange,
     };
     const watch = new Watch(transport, new WatchState(shared, request, options.positions ?? []), options.signal);
     try {

@@ -33,7 +33,7 @@ async def test_watch_starts_from_a_revision_or_from_saved_positions(mixed):
             assert await watch.next(timeout=0.05) is None
             positions = watch.positions()
         await client.put("past", "3")
-        async for event in client.watch(key="past", positions=positions):
+        async for event in client.watch(key="past", positions=positions, per_range=True):
             assert event.text == "3"
             break
 

@@ -34,7 +34,7 @@ def test_watch_starts_from_a_revision_or_from_saved_positions(mixed):
             assert watch.next(timeout=0.05) is None
             positions = watch.positions()
         client.put("past", "3")
-        for event in client.watch(key="past", positions=positions):
+        for event in client.watch(key="past", positions=positions, per_range=True):
             assert event.text == "3"
             break
 

@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 from quorate._proto import kv_pb2 as quorate_dot_v1_dot_kv__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quorate/v1/watch.proto\x12\nquorate.v1\x1a\x13quorate/v1/kv.proto\"J\n\rWatchPosition\x12\r\n\x05range\x18\x01 \x01(\x04\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\x10\n\x03key\x18\x03 \x01(\x0cH\x00\x88\x01\x01\x42\x06\n\x04_key\"\x86\x02\n\x0cWatchRequest\x12\x10\n\x08keyspace\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x0e\n\x06prefix\x18\x03 \x01(\x0c\x12\r\n\x05start\x18\x04 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x05 \x01(\x0c\x12\x15\n\rfrom_revision\x18\x06 \x01(\x04\x12,\n\tpositions\x18\x07 \x03(\x0b\x32\x19.quorate.v1.WatchPosition\x12\x0f\n\x07no_puts\x18\x08 \x01(\x08\x12\x12\n\nno_deletes\x18\t \x01(\x08\x12\x10\n\x08previous\x18\n \x01(\x08\x12\x11\n\ttentative\x18\x0b \x01(\x08\x12\x1c\n\x14progress_interval_ms\x18\x0c \x01(\r\"\xbe\x03\n\nWatchEvent\x12)\n\x04kind\x18\x01 \x01(\x0e\x32\x1b.quorate.v1.WatchEvent.Kind\x12+\n\x05state\x18\x02 \x01(\x0e\x32\x1c.quorate.v1.WatchEvent.State\x12#\n\x05\x65ntry\x18\x03 \x01(\x0b\x32\x14.quorate.v1.KeyValue\x12&\n\x08siblings\x18\x04 \x03(\x0b\x32\x14.quorate.v1.KeyValue\x12%\n\x05typed\x18\x05 \x01(\x0b\x32\x16.quorate.v1.TypedValue\x12&\n\x08previous\x18\x06 \x01(\x0b\x32\x14.quorate.v1.KeyValue\x12\x18\n\x10previous_omitted\x18\x07 \x01(\x08\x12\r\n\x05range\x18\x08 \x01(\x04\x12\x0c\n\x04\x64ots\x18\t \x03(\t\";\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x0c\n\x08KIND_PUT\x10\x01\x12\x0f\n\x0bKIND_DELETE\x10\x02\"H\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x13\n\x0fSTATE_COMMITTED\x10\x01\x12\x13\n\x0fSTATE_TENTATIVE\x10\x02\"\xac\x01\n\rWatchResponse\x12&\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x16.quorate.v1.WatchEvent\x12,\n\tpositions\x18\x02 \x03(\x0b\x32\x19.quorate.v1.WatchPosition\x12\x19\n\x11\x63omplete_revision\x18\x03 \x01(\x04\x12\x0f\n\x07settled\x18\x04 \x03(\t\x12\x19\n\x11tentative_skipped\x18\x05 \x01(\x04\x32G\n\x05Watch\x12>\n\x05Watch\x12\x18.quorate.v1.WatchRequest\x1a\x19.quorate.v1.WatchResponse0\x01\x42\x16Z\x14quorate/v1;quoratev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quorate/v1/watch.proto\x12\nquorate.v1\x1a\x13quorate/v1/kv.proto\"J\n\rWatchPosition\x12\r\n\x05range\x18\x01 \x01(\x04\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\x10\n\x03key\x18\x03 \x01(\x0cH\x00\x88\x01\x01\x42\x06\n\x04_key\"\x99\x02\n\x0cWatchRequest\x12\x10\n\x08keyspace\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x0e\n\x06prefix\x18\x03 \x01(\x0c\x12\r\n\x05start\x18\x04 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x05 \x01(\x0c\x12\x15\n\rfrom_revision\x18\x06 \x01(\x04\x12,\n\tpositions\x18\x07 \x03(\x0b\x32\x19.quorate.v1.WatchPosition\x12\x0f\n\x07no_puts\x18\x08 \x01(\x08\x12\x12\n\nno_deletes\x18\t \x01(\x08\x12\x10\n\x08previous\x18\n \x01(\x08\x12\x11\n\ttentative\x18\x0b \x01(\x08\x12\x1c\n\x14progress_interval_ms\x18\x0c \x01(\r\x12\x11\n\tper_range\x18\r \x01(\x08\"\xbe\x03\n\nWatchEvent\x12)\n\x04kind\x18\x01 \x01(\x0e\x32\x1b.quorate.v1.WatchEvent.Kind\x12+\n\x05state\x18\x02 \x01(\x0e\x32\x1c.quorate.v1.WatchEvent.State\x12#\n\x05\x65ntry\x18\x03 \x01(\x0b\x32\x14.quorate.v1.KeyValue\x12&\n\x08siblings\x18\x04 \x03(\x0b\x32\x14.quorate.v1.KeyValue\x12%\n\x05typed\x18\x05 \x01(\x0b\x32\x16.quorate.v1.TypedValue\x12&\n\x08previous\x18\x06 \x01(\x0b\x32\x14.quorate.v1.KeyValue\x12\x18\n\x10previous_omitted\x18\x07 \x01(\x08\x12\r\n\x05range\x18\x08 \x01(\x04\x12\x0c\n\x04\x64ots\x18\t \x03(\t\";\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x0c\n\x08KIND_PUT\x10\x01\x12\x0f\n\x0bKIND_DELETE\x10\x02\"H\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x13\n\x0fSTATE_COMMITTED\x10\x01\x12\x13\n\x0fSTATE_TENTATIVE\x10\x02\"\xac\x01\n\rWatchResponse\x12&\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x16.quorate.v1.WatchEvent\x12,\n\tpositions\x18\x02 \x03(\x0b\x32\x19.quorate.v1.WatchPosition\x12\x19\n\x11\x63omplete_revision\x18\x03 \x01(\x04\x12\x0f\n\x07settled\x18\x04 \x03(\t\x12\x19\n\x11tentative_skipped\x18\x05 \x01(\x04\x32G\n\x05Watch\x12>\n\x05Watch\x12\x18.quorate.v1.WatchRequest\x1a\x19.quorate.v1.WatchResponse0\x01\x42\x16Z\x14quorate/v1;quoratev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -26,15 +26,15 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_WATCHPOSITION']._serialized_start=59
   _globals['_WATCHPOSITION']._serialized_end=133
   _globals['_WATCHREQUEST']._serialized_start=136
-  _globals['_WATCHREQUEST']._serialized_end=398
-  _globals['_WATCHEVENT']._serialized_start=401
-  _globals['_WATCHEVENT']._serialized_end=847
-  _globals['_WATCHEVENT_KIND']._serialized_start=714
-  _globals['_WATCHEVENT_KIND']._serialized_end=773
-  _globals['_WATCHEVENT_STATE']._serialized_start=775
-  _globals['_WATCHEVENT_STATE']._serialized_end=847
-  _globals['_WATCHRESPONSE']._serialized_start=850
-  _globals['_WATCHRESPONSE']._serialized_end=1022
-  _globals['_WATCH']._serialized_start=1024
-  _globals['_WATCH']._serialized_end=1095
+  _globals['_WATCHREQUEST']._serialized_end=417
+  _globals['_WATCHEVENT']._serialized_start=420
+  _globals['_WATCHEVENT']._serialized_end=866
+  _globals['_WATCHEVENT_KIND']._serialized_start=733
+  _globals['_WATCHEVENT_KIND']._serialized_end=792
+  _globals['_WATCHEVENT_STATE']._serialized_start=794
+  _globals['_WATCHEVENT_STATE']._serialized_end=866
+  _globals['_WATCHRESPONSE']._serialized_start=869
+  _globals['_WATCHRESPONSE']._serialized_end=1041
+  _globals['_WATCH']._serialized_start=1043
+  _globals['_WATCH']._serialized_end=1114
 # @@protoc_insertion_point(module_scope)

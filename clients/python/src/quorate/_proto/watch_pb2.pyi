@@ -18,7 +18,7 @@ class WatchPosition(_message.Message):
     def __init__(self, range: _Optional[int] = ..., revision: _Optional[int] = ..., key: _Optional[bytes] = ...) -> None: ...
 
 class WatchRequest(_message.Message):
-    __slots__ = ("keyspace", "key", "prefix", "start", "end", "from_revision", "positions", "no_puts", "no_deletes", "previous", "tentative", "progress_interval_ms")
+    __slots__ = ("keyspace", "key", "prefix", "start", "end", "from_revision", "positions", "no_puts", "no_deletes", "previous", "tentative", "progress_interval_ms", "per_range")
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     PREFIX_FIELD_NUMBER: _ClassVar[int]
@@ -31,6 +31,7 @@ class WatchRequest(_message.Message):
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
     TENTATIVE_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_INTERVAL_MS_FIELD_NUMBER: _ClassVar[int]
+    PER_RANGE_FIELD_NUMBER: _ClassVar[int]
     keyspace: str
     key: bytes
     prefix: bytes
@@ -43,7 +44,8 @@ class WatchRequest(_message.Message):
     previous: bool
     tentative: bool
     progress_interval_ms: int
-    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., from_revision: _Optional[int] = ..., positions: _Optional[_Iterable[_Union[WatchPosition, _Mapping]]] = ..., no_puts: bool = ..., no_deletes: bool = ..., previous: bool = ..., tentative: bool = ..., progress_interval_ms: _Optional[int] = ...) -> None: ...
+    per_range: bool
+    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., from_revision: _Optional[int] = ..., positions: _Optional[_Iterable[_Union[WatchPosition, _Mapping]]] = ..., no_puts: bool = ..., no_deletes: bool = ..., previous: bool = ..., tentative: bool = ..., progress_interval_ms: _Optional[int] = ..., per_range: bool = ...) -> None: ...
 
 class WatchEvent(_message.Message):
     __slots__ = ("kind", "state", "entry", "siblings", "typed", "previous", "previous_omitted", "range", "dots")

@@ -519,6 +519,7 @@ class Client(Operations):
         deletes: bool = True,
         previous: bool = False,
         tentative: bool = False,
+        per_range: bool = False,
     ) -> Watch:
         """Watches the keys that start with `prefix`, a single `key`, or the keys from `start` to `end`.
 
@@ -531,6 +532,8 @@ class Client(Operations):
         tentative: also deliver eventual writes when they become visible, before they are committed. Delivery
             is best effort: it omits writes from before the watch started or while it was disconnected, and
             may drop events under load. Eventual keyspaces commit nothing, so they have only tentative events.
+        per_range: order events only within each range, so that no range waits for another. A transaction may
+            then arrive in parts. Resume with `positions`, not with `from_revision`. `tentative` implies it.
         """
         request = wire_watch.WatchRequest(
             keyspace=self._keyspace,
@@ -543,6 +546,7 @@ class Client(Operations):
             no_deletes=not deletes,
             previous=previous,
             tentative=tentative,
+            per_range=per_range,
         )
         return _io.watching(self._watch(request, positions))
 

@@ -36,7 +36,7 @@ def notify_changes(
         delay = 0.0
         while not client._link.is_closed and task.pause(delay):
             try:
-                with client.watch(prefix, key=key) as watch:
+                with client.watch(prefix, key=key, per_range=True) as watch:
                     wakeup.set()  # For changes from before the watch started.
                     while task.pause(0):
                         event = watch.next(CANCEL_CHECK_SECONDS)

@@ -518,6 +518,7 @@ class Client(Operations):
         deletes: bool = True,
         previous: bool = False,
         tentative: bool = False,
+        per_range: bool = False,
     ) -> _io.Watching[Watch]:
         """Watches the keys that start with `prefix`, a single `key`, or the keys from `start` to `end`.
 
@@ -530,6 +531,8 @@ class Client(Operations):
         tentative: also deliver eventual writes when they become visible, before they are committed. Delivery
             is best effort: it omits writes from before the watch started or while it was disconnected, and
             may drop events under load. Eventual keyspaces commit nothing, so they have only tentative events.
+        per_range: order events only within each range, so that no range waits for another. A transaction may
+            then arrive in parts. Resume with `positions`, not with `from_revision`. `tentative` implies it.
         """
         request = wire_watch.WatchRequest(
             keyspace=self._keyspace,
@@ -542,6 +545,7 @@ class Client(Operations):
             no_deletes=not deletes,
             previous=previous,
             tentative=tentative,
+            per_range=per_range,
         )
         return _io.watching(self._watch(request, positions))
 

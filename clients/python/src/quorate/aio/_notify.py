@@ -35,7 +35,7 @@ def notify_changes(
         delay = 0.0
         while not client._link.is_closed and await task.pause(delay):
             try:
-                async with client.watch(prefix, key=key) as watch:
+                async with client.watch(prefix, key=key, per_range=True) as watch:
                     wakeup.set()  # For changes from before the watch started.
                     while await task.pause(0):
                         event = await watch.next(CANCEL_CHECK_SECONDS)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Watch:
-    """An active watch. It yields each committed put and delete exactly once, in order per key, and waits
+    """An active watch. It yields each committed put and delete exactly once, in revision order, and waits
     indefinitely for the next event. If its connection or node fails, it resumes on another node.
 
     Raises ServerError if it cannot resume. The reason `REVISION_COLLECTED` means that it was disconnected for

@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file quorate/v1/watch.proto.
  */
 export const file_quorate_v1_watch: GenFile = /*@__PURE__*/
-  fileDesc("ChZxdW9yYXRlL3YxL3dhdGNoLnByb3RvEgpxdW9yYXRlLnYxIkoKDVdhdGNoUG9zaXRpb24SDQoFcmFuZ2UYASABKAQSEAoIcmV2aXNpb24YAiABKAQSEAoDa2V5GAMgASgMSACIAQFCBgoEX2tleSKGAgoMV2F0Y2hSZXF1ZXN0EhAKCGtleXNwYWNlGAEgASgJEgsKA2tleRgCIAEoDBIOCgZwcmVmaXgYAyABKAwSDQoFc3RhcnQYBCABKAwSCwoDZW5kGAUgASgMEhUKDWZyb21fcmV2aXNpb24YBiABKAQSLAoJcG9zaXRpb25zGAcgAygLMhkucXVvcmF0ZS52MS5XYXRjaFBvc2l0aW9uEg8KB25vX3B1dHMYCCABKAgSEgoKbm9fZGVsZXRlcxgJIAEoCBIQCghwcmV2aW91cxgKIAEoCBIRCgl0ZW50YXRpdmUYCyABKAgSHAoUcHJvZ3Jlc3NfaW50ZXJ2YWxfbXMYDCABKA0ivgMKCldhdGNoRXZlbnQSKQoEa2luZBgBIAEoDjIbLnF1b3JhdGUudjEuV2F0Y2hFdmVudC5LaW5kEisKBXN0YXRlGAIgASgOMhwucXVvcmF0ZS52MS5XYXRjaEV2ZW50LlN0YXRlEiMKBWVudHJ5GAMgASgLMhQucXVvcmF0ZS52MS5LZXlWYWx1ZRImCghzaWJsaW5ncxgEIAMoCzIULnF1b3JhdGUudjEuS2V5VmFsdWUSJQoFdHlwZWQYBSABKAsyFi5xdW9yYXRlLnYxLlR5cGVkVmFsdWUSJgoIcHJldmlvdXMYBiABKAsyFC5xdW9yYXRlLnYxLktleVZhbHVlEhgKEHByZXZpb3VzX29taXR0ZWQYByABKAgSDQoFcmFuZ2UYCCABKAQSDAoEZG90cxgJIAMoCSI7CgRLaW5kEhQKEEtJTkRfVU5TUEVDSUZJRUQQABIMCghLSU5EX1BVVBABEg8KC0tJTkRfREVMRVRFEAIiSAoFU3RhdGUSFQoRU1RBVEVfVU5TUEVDSUZJRUQQABITCg9TVEFURV9DT01NSVRURUQQARITCg9TVEFURV9URU5UQVRJVkUQAiKsAQoNV2F0Y2hSZXNwb25zZRImCgZldmVudHMYASADKAsyFi5xdW9yYXRlLnYxLldhdGNoRXZlbnQSLAoJcG9zaXRpb25zGAIgAygLMhkucXVvcmF0ZS52MS5XYXRjaFBvc2l0aW9uEhkKEWNvbXBsZXRlX3JldmlzaW9uGAMgASgEEg8KB3NldHRsZWQYBCADKAkSGQoRdGVudGF0aXZlX3NraXBwZWQYBSABKAQyRwoFV2F0Y2gSPgoFV2F0Y2gSGC5xdW9yYXRlLnYxLldhdGNoUmVxdWVzdBoZLnF1b3JhdGUudjEuV2F0Y2hSZXNwb25zZTABQhZaFHF1b3JhdGUvdjE7cXVvcmF0ZXYxYgZwcm90bzM", [file_quorate_v1_kv]);
+  fileDesc("ChZxdW9yYXRlL3YxL3dhdGNoLnByb3RvEgpxdW9yYXRlLnYxIkoKDVdhdGNoUG9zaXRpb24SDQoFcmFuZ2UYASABKAQSEAoIcmV2aXNpb24YAiABKAQSEAoDa2V5GAMgASgMSACIAQFCBgoEX2tleSKZAgoMV2F0Y2hSZXF1ZXN0EhAKCGtleXNwYWNlGAEgASgJEgsKA2tleRgCIAEoDBIOCgZwcmVmaXgYAyABKAwSDQoFc3RhcnQYBCABKAwSCwoDZW5kGAUgASgMEhUKDWZyb21fcmV2aXNpb24YBiABKAQSLAoJcG9zaXRpb25zGAcgAygLMhkucXVvcmF0ZS52MS5XYXRjaFBvc2l0aW9uEg8KB25vX3B1dHMYCCABKAgSEgoKbm9fZGVsZXRlcxgJIAEoCBIQCghwcmV2aW91cxgKIAEoCBIRCgl0ZW50YXRpdmUYCyABKAgSHAoUcHJvZ3Jlc3NfaW50ZXJ2YWxfbXMYDCABKA0SEQoJcGVyX3JhbmdlGA0gASgIIr4DCgpXYXRjaEV2ZW50EikKBGtpbmQYASABKA4yGy5xdW9yYXRlLnYxLldhdGNoRXZlbnQuS2luZBIrCgVzdGF0ZRgCIAEoDjIcLnF1b3JhdGUudjEuV2F0Y2hFdmVudC5TdGF0ZRIjCgVlbnRyeRgDIAEoCzIULnF1b3JhdGUudjEuS2V5VmFsdWUSJgoIc2libGluZ3MYBCADKAsyFC5xdW9yYXRlLnYxLktleVZhbHVlEiUKBXR5cGVkGAUgASgLMhYucXVvcmF0ZS52MS5UeXBlZFZhbHVlEiYKCHByZXZpb3VzGAYgASgLMhQucXVvcmF0ZS52MS5LZXlWYWx1ZRIYChBwcmV2aW91c19vbWl0dGVkGAcgASgIEg0KBXJhbmdlGAggASgEEgwKBGRvdHMYCSADKAkiOwoES2luZBIUChBLSU5EX1VOU1BFQ0lGSUVEEAASDAoIS0lORF9QVVQQARIPCgtLSU5EX0RFTEVURRACIkgKBVN0YXRlEhUKEVNUQVRFX1VOU1BFQ0lGSUVEEAASEwoPU1RBVEVfQ09NTUlUVEVEEAESEwoPU1RBVEVfVEVOVEFUSVZFEAIirAEKDVdhdGNoUmVzcG9uc2USJgoGZXZlbnRzGAEgAygLMhYucXVvcmF0ZS52MS5XYXRjaEV2ZW50EiwKCXBvc2l0aW9ucxgCIAMoCzIZLnF1b3JhdGUudjEuV2F0Y2hQb3NpdGlvbhIZChFjb21wbGV0ZV9yZXZpc2lvbhgDIAEoBBIPCgdzZXR0bGVkGAQgAygJEhkKEXRlbnRhdGl2ZV9za2lwcGVkGAUgASgEMkcKBVdhdGNoEj4KBVdhdGNoEhgucXVvcmF0ZS52MS5XYXRjaFJlcXVlc3QaGS5xdW9yYXRlLnYxLldhdGNoUmVzcG9uc2UwAUIWWhRxdW9yYXRlL3YxO3F1b3JhdGV2MWIGcHJvdG8z", [file_quorate_v1_kv]);
 
 /**
  * A watch's position in one range. Send it in a new request to resume after it.
@@ -138,6 +138,14 @@ export type WatchRequest = Message<"quorate.v1.WatchRequest"> & {
    * @generated from field: uint32 progress_interval_ms = 12;
    */
   progressIntervalMs: number;
+
+  /**
+   * Orders events only within each range, so that no range waits for another. A transaction may then arrive in
+   * parts, and only positions or `complete_revision` are safe to resume from. `tentative` implies it.
+   *
+   * @generated from field: bool per_range = 13;
+   */
+  perRange: boolean;
 };
 
 /**
@@ -279,7 +287,8 @@ export const WatchEvent_StateSchema: GenEnum<WatchEvent_State> = /*@__PURE__*/
  */
 export type WatchResponse = Message<"quorate.v1.WatchResponse"> & {
   /**
-   * Events of one range, ordered by revision and then by key. Events of one key are never reordered.
+   * Events in revision order, within and across messages. A message has all events of its revisions, unless one
+   * revision exceeds 2 MiB. With `per_range`: events of one range. Events of one key are never reordered.
    * Tentative events come first, in the order in which they became visible.
    *
    * @generated from field: repeated quorate.v1.WatchEvent events = 1;
