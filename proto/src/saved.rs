@@ -12,12 +12,13 @@ pub fn saved_values<'a>(live: impl IntoIterator<Item = &'a (Dot, Value)>) -> Vec
     let own = live
         .into_iter()
         .filter(|(dot, _)| !dot.actor.writes_leased_copies());
-    let saved = own.map(|(dot, value)| SavedValue {
+    let saved = own.enumerate().map(|(index, (dot, value))| SavedValue {
         payload: value.payload.clone(),
         written_at: value.timestamp.0,
         expires_at: value.expiry.map_or(0, |at| at.0),
         author: value.author.0,
-        is_eventual: dot.actor != Actor::LOG,
+        // A counter, set or map can have many log dots, but a restore assigns only one.
+        is_eventual: index > 0 || dot.actor != Actor::LOG,
     });
     saved.collect()
 }

@@ -28,6 +28,7 @@ mod evaluate;
 mod expiry;
 mod intervals;
 mod join;
+mod log_write;
 pub mod overlay;
 mod part;
 mod part_expiries;
@@ -55,6 +56,7 @@ pub use evaluate::{EvaluateError, Field, KeyReading, Reading, VisibleValue, eval
 pub use expiry::{Lifetime, effective_expiries, expire_whole_counters};
 pub use intervals::Intervals;
 pub use join::{JoinOutcome, accept, expire, join_key, join_range, settle};
+pub use log_write::{LadderDeltas, LogWrite, LogWriteResult};
 pub use part::{MAP_DEPTH_MAX, Origin, Part, PartError};
 pub use part_expiries::part_expiries;
 pub use record::{KeyState, Record, Value};

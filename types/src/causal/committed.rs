@@ -217,7 +217,7 @@ impl CommittedState {
         self.put_beyond(key, beyond);
     }
 
-    /// Applies a tentative write: the strong attempt of a ladder. Returns the live values if they changed.
+    /// Applies one delta of an eventual write. Returns the live values if they changed.
     pub fn accept(
         &mut self,
         at: LogPosition,

@@ -84,6 +84,14 @@ pub enum PartError {
 }
 
 impl Part {
+    /// Whether the payload of a typed key's value is an amount, of the key itself or of a field.
+    pub fn is_amount(payload: &Bytes) -> bool {
+        matches!(
+            Self::decode(payload).map(Self::into_leaf),
+            Ok((_, Self::Amount(_)))
+        )
+    }
+
     /// The number of maps that contain the part.
     pub fn depth(&self) -> usize {
         match self {

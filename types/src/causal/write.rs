@@ -1,6 +1,9 @@
 //! Plans a client write: the contexts and payloads of its deltas, and the limits that apply. Only the
 //! coordinator enforces limits; joins have none.
 //!
+//! The log plans writes too (`log_write`), so a change to which values a plan replaces or adds, or to the
+//! default limits, needs a new cluster version.
+//!
 //! Not here: assigning dots, storing and replicating (the coordinator does that).
 
 use std::borrow::Cow;
@@ -617,7 +620,7 @@ fn to_dots(dots: impl Iterator<Item = Dot>) -> Dots {
     dots.into_iter().collect()
 }
 
-fn union_all<'a>(contexts: impl Iterator<Item = &'a Dots>) -> Dots {
+pub(super) fn union_all<'a>(contexts: impl Iterator<Item = &'a Dots>) -> Dots {
     let mut all = Dots::new();
     for context in contexts {
         all.union(context);

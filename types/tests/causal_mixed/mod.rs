@@ -7,6 +7,7 @@
 //! one of them.
 
 mod config;
+mod log_writes;
 mod oracle;
 mod primary;
 mod scripts;
