@@ -27,13 +27,14 @@ pub(crate) fn update_ttl(
     validate::ttl("ttl_ms", ttl_ms, options)
 }
 
-/// The plain values of a key, starting with the one that reads return.
+/// The plain values of a key, the newest first.
 pub fn values(key: &Bytes, reading: &Reading) -> Vec<v1::KeyValue> {
     match reading {
-        Reading::Siblings(shown) => shown
-            .iter()
-            .map(|shown_value| entry(key, shown_value))
-            .collect(),
+        Reading::Siblings(shown) => {
+            let mut shown: Vec<&VisibleValue> = shown.iter().collect();
+            shown.sort_by_key(|value| std::cmp::Reverse((value.timestamp, value.dot)));
+            shown.into_iter().map(|value| entry(key, value)).collect()
+        }
         // The losing values stay live until a write that has seen them replaces them. Receipts count them.
         Reading::Latest { shown, .. } => vec![entry(key, shown)],
         Reading::Absent | Reading::Counter(_) | Reading::Set(_) | Reading::Map(_) => Vec::new(),
