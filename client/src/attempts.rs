@@ -86,6 +86,8 @@ struct PendingRequest<'a> {
     visited: Visited,
     retry_state: RetryState,
     attempts: u32,
+    /// The age of the request ID when the request started, in microseconds.
+    initial_age_us: u64,
     timeouts: u32,
     last_failure: Option<Failure>,
     /// The failure to report if no attempt succeeds.
@@ -113,6 +115,7 @@ impl Client {
             visited: Visited::default(),
             retry_state: RetryState::default(),
             attempts: 0,
+            initial_age_us: 0,
             timeouts: 0,
             last_failure: None,
             best_failure: BestFailure::default(),
@@ -162,10 +165,13 @@ impl PendingRequest<'_> {
                     client: id.client.0,
                     sequence: id.sequence,
                     first_tried: first_tried.map_or_else(|| identity.timestamp(), |stamp| stamp.0),
+                    retry_age_us: first_tried
+                        .map(|stamp| identity.timestamp().saturating_sub(stamp.0).max(1)),
                 });
             }
             RequestIdSource::NoId => *id_field = None,
         }
+        self.initial_age_us = id_field.and_then(|id| id.retry_age_us).unwrap_or(0);
     }
 
     #[boxed_future]
@@ -178,6 +184,7 @@ impl PendingRequest<'_> {
             let index = self.endpoint();
             self.visited.add(index);
             self.attempts += 1;
+            self.mark_retry();
             let result = self.monitored_attempt(index, attempt_timeout).await;
             let failure = match self.client.intercept(&self.request, result).await {
                 Ok(response) => {
@@ -208,6 +215,16 @@ impl PendingRequest<'_> {
         }
     }
 
+    /// Sends the age of a write that may have been applied, so that the server keeps what was written since.
+    fn mark_retry(&mut self) {
+        if self.retry_state.maybe_applied
+            && let Some(Some(id)) = request::request_id_mut(&mut self.request)
+        {
+            let elapsed_us = self.started.elapsed().as_micros() as u64;
+            id.retry_age_us = Some(self.initial_age_us.saturating_add(elapsed_us).max(1));
+        }
+    }
+
     /// Picks the endpoint of the next attempt. The eventual store has no leaders, so any node will
     /// do.
     fn endpoint(&self) -> usize {
@@ -220,8 +237,8 @@ impl PendingRequest<'_> {
     }
 
     /// Whether a retry is safe. A write with a request ID is applied once per range, but in the
-    /// eventual store only one coordinator remembers the ID. There, puts and deletes may be applied
-    /// again, but an increment that may have arrived must not be.
+    /// eventual store only the nodes that received it remember the ID. There, puts and deletes may be
+    /// applied again, but an increment that may have arrived must not be.
     fn may_retry(&self) -> bool {
         !self.retry_state.maybe_applied || request::is_repeatable(&self.request)
     }

@@ -149,6 +149,7 @@ impl Identity {
                 client: client.0,
                 sequence,
                 first_tried: self.timestamp(),
+                retry_age_us: Some(0),
             },
         }
     }

@@ -97,6 +97,8 @@ pub struct Receipt {
     /// Whether a linearizable read was served under the leader's read lease, which relies on
     /// clocks.
     pub by_lease: bool,
+    /// Why an eventual request may not behave as on one copy: `primaries`, `leader` or `retry`; usually empty.
+    pub fallback: String,
 }
 
 /// The response to a get.
@@ -321,6 +323,7 @@ pub(crate) fn receipt(wire: Option<v1::Receipt>) -> Receipt {
         region: wire.region,
         distance: Duration::from_micros(wire.distance_us),
         by_lease: wire.by_lease,
+        fallback: wire.fallback,
     }
 }
 

@@ -2,13 +2,17 @@
 //! have it as the level requires.
 //!
 //! Uses Dynamo's sloppy quorums and hinted handoff (DeCandia et al. 2007, sections 4.5 and 4.6), with dots
-//! instead of vector clocks. Not here: reads (`read`).
+//! instead of vector clocks. Not here: planning and storing a write (`local`), and reads (`read`).
 
 pub(crate) mod batching;
 pub(crate) mod dedup;
 pub(crate) mod estimates;
+pub(crate) mod folds;
 mod late_writes;
 pub(crate) mod latency;
+pub(crate) mod local;
+pub(crate) mod overlap;
+pub(crate) mod peer_writes;
 pub(crate) mod read;
 pub(crate) mod removal;
 pub(crate) mod replicate;
@@ -17,33 +21,29 @@ pub(crate) mod scan;
 pub mod staleness;
 pub(crate) mod write_observer;
 
-use std::borrow::Cow;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_types::causal::{
-    Actor, Context, Delta, Dot, Dots, KeyState, Limits, PlannedDelta, Update, WriteContext,
-    WriteError, WriteSource, missing_concurrent_deltas, plan,
-};
+use quorate_proto::internal::WriteIdentity;
+use quorate_types::causal::{Dot, Dots, KeyState, Update};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Ack, Author, Copies, NodeId, RangeId, RequestId, Revision, Timestamp};
 use tokio::time::Instant;
 
-use crate::coordinator::dedup::{AppliedRecord, DedupLookup};
-use crate::coordinator::late_writes::written_since;
+use crate::coordinator::local::{AppliedWrite, Durability, LocalWriter};
+use crate::coordinator::overlap::{CollectedState, Fallback};
 use crate::coordinator::read::{ReadRequest, SessionRequirement};
 use crate::coordinator::removal::Removal;
 use crate::coordinator::replicate::{Progress, Replication, StoredWrite, Waiter};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
+use crate::mixed::propose::StrongOutcome;
 use crate::node::{EventualNode, Inner};
 use crate::quorum::{Acks, Holders, Reachability, Targets};
-use crate::replica::log_entry::Step;
-use crate::replica::{LocalWrite, PendingFlush, Replica, WriteMetadata};
+use crate::replica::SyncHandle;
 
 /// If a level still lacks copies after this time plus the round trip to the farthest primary, the write is
-/// also sent to stand-ins.
+/// also sent to stand-ins. Primaries that have just responded get longer: see [`Inner::step_timeout`].
 const STAND_IN_DELAY: Duration = Duration::from_millis(50);
 /// Maximum time that a write waits for the coordinator's own sync before it is sent to other holders.
 const LOCAL_SYNC_WAIT_MAX: Duration = Duration::from_millis(100);
@@ -85,9 +85,10 @@ pub struct WriteRequest {
     pub seen: Option<Dots>,
     /// The writes that its session has seen. They are replaced too if the client sent no context.
     pub session: SessionDots,
-    /// When another gateway forwarded it here for a session. It may arrive late, after that gateway has
-    /// retried elsewhere and the session has moved on, so values written after this time are not replaced.
+    /// Without a context, values written after this time are not replaced; see `late_writes`.
     pub sent_at: Option<Timestamp>,
+    /// Whether an earlier attempt may have taken effect at another coordinator.
+    pub is_retry: bool,
     /// The time from which the value is hidden.
     pub expiry: Option<Timestamp>,
     /// When it was written, by the coordinator's hybrid clock.
@@ -110,6 +111,18 @@ impl WriteRequest {
         let eventual = self.rungs.iter().map(|rung| rung.deadline);
         let all = self.strong.iter().copied().chain(eventual);
         all.min().unwrap_or_else(Instant::now)
+    }
+
+    /// What identifies the write's attempts at other nodes.
+    fn identity(&self, placement: &RangePlacement) -> Option<WriteIdentity> {
+        let (id, _) = self
+            .request_id
+            .filter(|_| placement.has_shared_request_ids)?;
+        Some(WriteIdentity {
+            client: id.client.0,
+            sequence: id.sequence,
+            digest: self.digest,
+        })
     }
 
     /// Waits for the local disk, which may be stalled, until the last rung's deadline.
@@ -136,8 +149,12 @@ pub struct WriteResult {
     pub removal: Option<Removal>,
     /// The index of the rung that was met, counting the strong rungs first.
     pub rung: usize,
-    /// The revision, if the Raft log committed the write.
+    /// The revision, if a strong rung was met.
     pub committed: Option<Revision>,
+    /// Whether the range has a log that may not have the write yet.
+    pub is_tentative: bool,
+    /// Why the write may not behave as on one copy.
+    pub fallback: Option<Fallback>,
     /// Why each earlier rung failed.
     pub failed: Vec<&'static str>,
     /// The write's dot; the first one if it has several deltas.
@@ -163,110 +180,135 @@ impl EventualNode {
         let inner = &self.inner;
         let placement = inner.placement(request.range)?;
         let replica = inner.replica(request.range)?;
-        let me = inner.node;
-        let primary = placement.holders.is_primary(me);
-        let targets = inner.targets(&placement.holders);
-        let farthest = targets
-            .primaries
-            .iter()
-            .map(|node| inner.peers.distance(*node))
-            .max();
-        let stand_in_delay = STAND_IN_DELAY + farthest.unwrap_or_default();
-        let rungs = match feasible_rungs(&placement, me, &targets, request) {
-            Err(_) if !request.strong.is_empty() => Vec::new(),
+        let is_primary = placement.holders.is_primary(inner.node);
+        let mut targets = inner.targets(&placement.holders);
+        let mut rungs = match feasible_rungs(&placement, inner.node, &targets, request) {
+            Err(_) if !request.strong.is_empty() && inner.has_majority(&placement) => Vec::new(),
             rungs => rungs?,
         };
-        if !primary {
+        if !is_primary {
             inner.check_hint_capacity(&replica)?;
         }
         if placement.is_ending() && placement.has_log {
             Box::pin(inner.await_drained(&replica, &placement, request.first_deadline())).await;
         }
-        let known = self.fetch_session_state(request, &placement).await?;
+        let mut known = self.fetch_session_state(request, &placement).await?;
         if !inner.log.is_ready() {
             request.await_disk(inner.log.ready()).await?;
         }
-        self.catch_up_for_ladder(request).await;
-        let required_copies = rungs.iter().map(|rung| rung.required).max().unwrap_or(1);
-        let required_copies = u8::try_from(required_copies).unwrap_or(u8::MAX);
-        let started = Instant::now();
-        let AppliedWrite {
-            written,
-            prerequisites,
-            removal,
-            replayed,
-        } = self.apply_write(
-            (request, &known),
-            &replica,
-            &placement,
-            primary,
-            required_copies,
-        )?;
-        let memory = rungs.iter().all(|rung| rung.memory) && !written.folds;
-        // A fold replaces earlier increments, so it must be durable here before any other node sees it.
-        let may_fold = written.folds || replayed && placement.policy.is_typed();
-        if memory || may_fold {
-            // A clean shutdown syncs only what is queued in the WAL, and readers can already see the write.
-            replica.flush_appends();
-        } else {
-            written.flush.after_other_writes().await;
+        // The steps that involve other nodes are boxed, to keep the future of a write of one copy small.
+        let mut collected = CollectedState::default();
+        if request.must_collect(&rungs) {
+            collected = Box::pin(self.collect_state(request, &placement, &mut rungs)).await?;
+            known.join(&collected.state);
+            targets = inner.targets(&placement.holders);
         }
-        let pending_sync = if memory || is_planted(Bug::AcknowledgeBeforeSync) {
-            None
-        } else if may_fold || is_planted(Bug::IgnoreStalledDisk) {
-            request.await_disk(written.synced.wait()).await??;
-            None
+        let required_copies = rungs.iter().map(|rung| rung.required).max().unwrap_or(1);
+        let writer = LocalWriter {
+            inner,
+            request,
+            placement: &placement,
+            replica: &replica,
+            known: &known,
+            is_primary,
+            required_copies: u8::try_from(required_copies).unwrap_or(u8::MAX),
+            fallback: collected.fallback(required_copies),
+        };
+        let mut started = Instant::now();
+        let mut strong = StrongOutcome::default();
+        let is_decided_first = placement.has_shared_request_ids && !request.strong.is_empty();
+        let (applied, durability) = if is_decided_first {
+            let stored = Box::pin(writer.run_ladder(&mut strong)).await?;
+            started = Instant::now();
+            stored
         } else {
-            let half_budget = request.first_deadline().saturating_duration_since(started) / 2;
-            let timeout = LOCAL_SYNC_WAIT_MAX.min(half_budget);
-            written.synced.wait_at_most(timeout).await?
+            writer.store(None)?
+        };
+        let memory = rungs.iter().all(|rung| rung.memory) && !durability.folds;
+        let pending_sync = match strong.met_rung {
+            Some(_) => Some(durability.synced),
+            None => writer.await_sync(&applied, durability, memory).await?,
         };
         let stored_after = started.elapsed();
-        let strong = self
-            .try_strong_rungs(request, &prerequisites, &written.deltas)
-            .await;
+        if !is_decided_first {
+            strong = self.try_strong_rungs(request, &applied.record).await;
+        }
         let stored = StoredWrite {
             range: request.range,
-            key: request.key.clone(),
-            dot: written.dot,
-            deltas: written.deltas,
+            dot: applied.record.dot,
+            store: writer.to_store(&applied),
             memory,
-            required_copies,
-            counts_as_primary: inner.counts_as_primary(&placement, &replica),
+            counts_as_primary: applied.is_in_view && inner.counts_as_primary(&placement, &replica),
             replica,
-            is_local_primary: primary,
+            is_local_primary: is_primary,
             pending_sync,
         };
-        let waiter = Replication::begin(inner, stored, targets);
+        if required_copies > 1 {
+            inner.peer_writes.record(request.range, [&stored.store]);
+        }
+        let farthest = targets
+            .primaries
+            .iter()
+            .map(|node| inner.peers.distance(*node))
+            .max();
         // Replicate even a committed write, so that the replicas' clocks have no gaps.
-        let met_rung = match strong.met_rung {
-            Some((index, _)) => Some(index),
-            None => wait_for_rung(&waiter, &rungs, stand_in_delay)
-                .await
-                .map(|index| request.strong.len() + index),
+        let waiter = Replication::begin(inner, stored, targets);
+        if strong.is_reused {
+            return Err(EventualError::RequestIdReused);
+        }
+        let (rung, fallback, is_committed) = if let Some((index, _)) = strong.met_rung {
+            (index, None, true)
+        } else {
+            let needs_log = |rung: &FeasibleRung| {
+                placement.overlaps_log(rung.copies) && !rung.memory && request.is_from_client()
+            };
+            let commit = async {
+                // Do not wait twice for a log that has just failed to respond.
+                let is_worth_trying = !collected.is_behind_log && request.strong.is_empty();
+                let Some(rung) = rungs.iter().find(|rung| is_worth_trying && needs_log(rung))
+                else {
+                    return false;
+                };
+                let deadline = Instant::now() + inner.step_timeout(&placement, rung.deadline);
+                Box::pin(inner.commit_stored(request, &applied, deadline)).await
+            };
+            let stand_in_delay = |rung: &FeasibleRung| {
+                if rung.copies.is_local() {
+                    STAND_IN_DELAY
+                } else if rung.required > 1 && collected.has_primaries(rung.required) {
+                    inner.step_timeout(&placement, rung.deadline)
+                } else {
+                    STAND_IN_DELAY + farthest.unwrap_or_default()
+                }
+            };
+            let (met, is_committed) =
+                futures::join!(wait_for_rung(&waiter, &rungs, stand_in_delay), commit);
+            let met = met?;
+            let fallback = if waiter.primaries() < met.required {
+                Some(Fallback::Primaries)
+            } else {
+                applied
+                    .record
+                    .fallback
+                    .or((needs_log(met) && !is_committed).then_some(Fallback::Leader))
+            };
+            (request.strong.len() + met.index, fallback, is_committed)
         };
-        let Some(rung) = met_rung else {
-            let last = rungs.last();
-            return Err(EventualError::TooFewAcks {
-                required: last.map_or(1, |rung| rung.required),
-                stored: last.map_or(1, |rung| waiter.count(rung.copies, rung.strict)),
-            });
-        };
-        let tally = waiter.acks();
-        drop(waiter);
         let mut failed = strong.failed;
         failed.extend(failure_reasons(rung, request, &rungs));
         Ok(WriteResult {
             range: request.range,
-            removal,
+            removal: applied.record.removal,
             rung,
             committed: strong.met_rung.map(|(_, revision)| revision),
+            is_tentative: placement.has_log && !is_committed,
+            fallback,
             failed,
-            dot: written.dot,
-            dots: written.dots,
-            tally,
-            state: written.state,
-            replayed,
+            dot: applied.record.dot,
+            dots: applied.dots,
+            tally: waiter.acks(),
+            state: applied.state,
+            replayed: applied.replayed,
             stored_after,
         })
     }
@@ -289,6 +331,7 @@ impl EventualNode {
             range: request.range,
             key: request.key.clone(),
             copies: Copies::One,
+            strict: false,
             wanted: SessionRequirement {
                 dots: session.dots.clone(),
                 best_effort_after: None,
@@ -307,140 +350,48 @@ impl EventualNode {
         let found = Box::pin(self.read(read)).await;
         Ok(found.map(|found| found.state).unwrap_or_default())
     }
+}
 
-    /// Assigns dots to a write and applies it. A retry reuses the dots of its earlier attempt.
-    fn apply_write(
+impl LocalWriter<'_> {
+    /// Waits for the coordinator's own sync, and returns it if replication should start without it.
+    async fn await_sync(
         &self,
-        (request, known): (&WriteRequest, &KeyState),
-        replica: &Arc<Replica>,
-        placement: &RangePlacement,
-        primary: bool,
-        required: u8,
-    ) -> Result<AppliedWrite, EventualError> {
-        let inner = &self.inner;
-        if let Update::Assigned(deltas) = &request.update {
-            let first = deltas.first().ok_or(WriteError::Empty("a linked write"))?;
-            let record = AppliedRecord {
-                dot: first.dot,
-                deltas: deltas.iter().map(Delta::encode).collect(),
-                prerequisites: Vec::new(),
-                removal: None,
-            };
-            return reapply_write(request, replica, primary, required, record);
+        applied: &AppliedWrite,
+        durability: Durability,
+        memory: bool,
+    ) -> Result<Option<SyncHandle>, EventualError> {
+        let Durability {
+            folds,
+            flush,
+            synced,
+        } = durability;
+        // A fold replaces earlier increments, so it must be durable here before any other node sees it.
+        let may_fold = folds || applied.replayed && self.placement.policy.is_typed();
+        if memory || may_fold {
+            // A clean shutdown syncs only what is queued in the WAL, and readers can already see the write.
+            self.replica.flush_appends();
+        } else {
+            flush.after_other_writes().await;
         }
-        let Some((id, first_tried)) = request.request_id else {
-            return self.apply_new_write(request, known, replica, placement, primary, required);
-        };
-        let (range, lookup) = {
-            let mut dedup = inner.dedup.lock();
-            let range = dedup.range_of(request.range, &placement.ancestors, id);
-            (range, dedup.begin(range, id, request.digest))
-        };
-        match lookup {
-            DedupLookup::Applied(earlier) if !is_planted(Bug::NewDotOnRetry) => {
-                return reapply_write(request, replica, primary, required, earlier);
+        if memory || is_planted(Bug::AcknowledgeBeforeSync) {
+            return Ok(None);
+        }
+        let started = Instant::now();
+        let deadline = self
+            .request
+            .rungs
+            .first()
+            .map_or_else(|| self.request.first_deadline(), |rung| rung.deadline);
+        let timeout = LOCAL_SYNC_WAIT_MAX.min(deadline.saturating_duration_since(started) / 2);
+        let pending = synced.wait_at_most(timeout).await?;
+        self.inner.folds.set_disk_slow(pending.is_some());
+        match pending {
+            Some(synced) if may_fold || is_planted(Bug::IgnoreStalledDisk) => {
+                self.request.await_disk(synced.wait()).await??;
+                Ok(None)
             }
-            DedupLookup::InFlight => return Err(EventualError::RetryUnknown),
-            DedupLookup::Reused => return Err(EventualError::RequestIdReused),
-            DedupLookup::New | DedupLookup::Applied(_) => {}
+            pending => Ok(pending),
         }
-        let is_in_dedup_window =
-            first_tried >= inner.started && inner.dedup.lock().is_in_window(first_tried);
-        let applied = if !is_in_dedup_window && !request.update.is_repeatable() {
-            Err(EventualError::RetryUnknown)
-        } else {
-            self.apply_new_write(request, known, replica, placement, primary, required)
-        };
-        let record = applied.as_ref().ok().map(|applied| AppliedRecord {
-            dot: applied.written.dot,
-            deltas: applied.written.deltas.clone(),
-            prerequisites: applied.prerequisites.clone(),
-            removal: applied.removal.clone(),
-        });
-        let dedup_key = (range, id);
-        inner.dedup.lock().end(dedup_key, first_tried, record);
-        applied
-    }
-
-    fn apply_new_write(
-        &self,
-        request: &WriteRequest,
-        known: &KeyState,
-        replica: &Arc<Replica>,
-        placement: &RangePlacement,
-        primary: bool,
-        required: u8,
-    ) -> Result<AppliedWrite, EventualError> {
-        let stamp = WriteMetadata {
-            timestamp: request.timestamp,
-            expiry: request.expiry,
-            author: request.author,
-        };
-        let has_prerequisites = !request.strong.is_empty() && placement.policy.is_typed();
-        let committed = if request.sent_at.is_some() && request.session.is_coarse {
-            self.committed_key(request)?
-        } else {
-            KeyState::default()
-        };
-        let mut planned_from = None;
-        let mut removal = None;
-        let plan_deltas = |current_state: &KeyState, actor, last| {
-            let mut view = Cow::Borrowed(current_state);
-            if !known.context().is_empty() {
-                view.to_mut().join(known);
-            }
-            let later = request.sent_at.map_or_else(Dots::new, |sent_at| {
-                written_since(sent_at, &request.session.dots, &view, &committed)
-            });
-            let planned = planned(request, placement, &view, &later, actor, last)?;
-            removal = (request.update == Update::Delete)
-                .then(|| Removal::classify(placement.policy, &view, &planned, request.timestamp));
-            planned_from = has_prerequisites.then(|| view.into_owned());
-            Ok(planned)
-        };
-        let written = if primary {
-            replica.write(&request.key, plan_deltas, stamp)?
-        } else {
-            replica.write_hints(&request.key, required, plan_deltas, stamp)?
-        };
-        let witness = &self.inner.options.witness;
-        witness.observe(request.range, &request.key, &written.deltas);
-        let prerequisites = match planned_from {
-            Some(view) => self.prerequisites(request, placement, &view, &written.deltas)?,
-            None => Vec::new(),
-        };
-        Ok(AppliedWrite {
-            written,
-            prerequisites,
-            removal,
-            replayed: false,
-        })
-    }
-
-    /// The committed state of a write's key. It is empty while the range has no open replica here: failing a
-    /// stored write because its range just ended would cause a duplicate.
-    fn committed_key(&self, request: &WriteRequest) -> Result<KeyState, EventualError> {
-        let committed_state = &self.inner.committed_state;
-        match committed_state.committed(request.range, &request.key) {
-            Err(EventualError::NoRange(_) | EventualError::Filling(_)) => Ok(KeyState::default()),
-            committed => Ok(committed?.unwrap_or_default().0),
-        }
-    }
-
-    /// The values that the log may need before it can apply these deltas, judged by the local committed
-    /// state.
-    fn prerequisites(
-        &self,
-        request: &WriteRequest,
-        placement: &RangePlacement,
-        view: &KeyState,
-        deltas: &[Bytes],
-    ) -> Result<Vec<Bytes>, EventualError> {
-        let committed = self.committed_key(request)?;
-        let deltas: Result<Vec<Delta>, _> = deltas.iter().map(Delta::decode).collect();
-        let prerequisites =
-            missing_concurrent_deltas(placement.policy, view, committed.context(), &deltas?);
-        Ok(prerequisites.iter().map(Delta::encode).collect())
     }
 }
 
@@ -459,105 +410,6 @@ impl Inner {
             (true, true) => Reachability::Steady,
         }
     }
-}
-
-/// A write that was applied locally.
-struct AppliedWrite {
-    written: LocalWrite,
-    /// Deltas that the log must apply first.
-    prerequisites: Vec<Bytes>,
-    /// What a delete removed.
-    removal: Option<Removal>,
-    /// Whether an earlier attempt had applied it.
-    replayed: bool,
-}
-
-/// Applies a retried write with its original dots. Changes nothing if it is already present.
-fn reapply_write(
-    request: &WriteRequest,
-    replica: &Replica,
-    primary: bool,
-    required: u8,
-    AppliedRecord {
-        dot,
-        deltas,
-        prerequisites,
-        removal,
-    }: AppliedRecord,
-) -> Result<AppliedWrite, EventualError> {
-    let key = request.key.clone();
-    let (synced, state) = if primary {
-        let deltas = deltas.clone();
-        let synced = replica.submit_step(&Step::Accept { key, deltas })?;
-        (synced, replica.key_state(&request.key)?)
-    } else {
-        let synced = replica.store_hints(&key, &deltas, required)?;
-        (synced, replica.fetch_hinted(&key)?.unwrap_or_default())
-    };
-    let written = LocalWrite {
-        dot,
-        dots: dots_of(&deltas)?,
-        deltas,
-        folds: false,
-        state,
-        flush: PendingFlush::default(),
-        synced,
-    };
-    Ok(AppliedWrite {
-        written,
-        prerequisites,
-        removal,
-        replayed: true,
-    })
-}
-
-/// The dots of a write's deltas.
-fn dots_of(deltas: &[Bytes]) -> Result<Dots, EventualError> {
-    let dots = deltas.iter().map(|delta| Ok(Delta::decode(delta)?.dot));
-    dots.collect()
-}
-
-/// Plans the deltas of a write. Without a causal context, it keeps the values in `later`.
-fn planned(
-    request: &WriteRequest,
-    placement: &RangePlacement,
-    current_state: &KeyState,
-    later: &Dots,
-    actor: Actor,
-    last: u64,
-) -> Result<Vec<PlannedDelta>, EventualError> {
-    let limits = Limits::default();
-    let session;
-    // For a coarse session, `current_state` already includes the writes that it has seen.
-    let state_covers_session = request.session.dots.is_empty() || request.session.is_coarse;
-    let seen = match &request.seen {
-        None if state_covers_session && later.is_empty() => WriteContext::Coordinator,
-        // As if the coordinator had caught up with the session.
-        None => {
-            session = {
-                let mut seen = current_state.context().without(later);
-                if !state_covers_session {
-                    Context::refuse_unwritten(&request.session.dots, actor, last)?;
-                    seen.union(&request.session.dots);
-                }
-                seen
-            };
-            WriteContext::Client(&session)
-        }
-        Some(seen) => {
-            Context::refuse_unwritten(seen, actor, last)?;
-            WriteContext::Client(seen)
-        }
-    };
-    let now = request.timestamp;
-    let source = WriteSource { seen, actor, now };
-    Ok(plan(
-        placement.policy,
-        &limits,
-        current_state,
-        source,
-        &request.update,
-    )?)
 }
 
 /// A rung that can be met now.
@@ -611,27 +463,29 @@ fn feasible_rungs(
     }
     match unmet {
         Some(unmet) if rungs.is_empty() => Err(unmet),
+        // Before cluster version 10, a linearizable update has only a strong rung.
+        None if rungs.is_empty() => Err(EventualError::Unreachable {
+            range: request.range,
+            required: placement.holders.required_copies(Copies::Quorum)?,
+            reachable: placement.holders.primaries.len() - targets.missing.len(),
+            missing: targets.missing.clone(),
+        }),
         Some(_) | None => Ok(rungs),
     }
 }
 
 /// Waits until a rung is met, trying each in turn until its deadline. Sends the write to stand-ins if
 /// primaries are slow.
-async fn wait_for_rung(
+async fn wait_for_rung<'a>(
     waiter: &Waiter,
-    rungs: &[FeasibleRung],
-    stand_in_delay: Duration,
-) -> Option<usize> {
+    rungs: &'a [FeasibleRung],
+    stand_in_delay: impl Fn(&FeasibleRung) -> Duration,
+) -> Result<&'a FeasibleRung, EventualError> {
     for rung in rungs {
-        let mut next_stand_in_at = Instant::now()
-            + if rung.copies.is_local() {
-                STAND_IN_DELAY
-            } else {
-                stand_in_delay
-            };
+        let mut next_stand_in_at = Instant::now() + stand_in_delay(rung);
         loop {
             match waiter.progress(rung.required, rung.copies, rung.strict) {
-                Progress::Met => return Some(rung.index),
+                Progress::Met => return Ok(rung),
                 Progress::Ended if rung.strict || !waiter.send_to_stand_in() => break,
                 Progress::InFlight | Progress::Ended => {}
             }
@@ -648,7 +502,11 @@ async fn wait_for_rung(
             }
         }
     }
-    None
+    let last = rungs.last();
+    Err(EventualError::TooFewAcks {
+        required: last.map_or(1, |rung| rung.required),
+        stored: last.map_or(1, |rung| waiter.count(rung.copies, rung.strict)),
+    })
 }
 
 /// Why each eventual rung before `rung` failed.

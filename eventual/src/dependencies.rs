@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::internal::{EventualRequest, EventualResponse};
+use quorate_proto::internal::{Command, EventualRequest, EventualResponse, LadderOutcome};
 use quorate_storage::engine::{Engine, IndexPage, IndexRequest};
 use quorate_storage::log::NodeLog;
 use quorate_types::causal::{Dots, KeyState};
@@ -115,6 +115,8 @@ pub struct RangePlacement {
     pub has_log: bool,
     /// Whether all replicas of that log can absorb the dots above a gap in a clock.
     pub absorbs_above_gaps: bool,
+    /// Whether all nodes support ladder attempts and replicated request IDs (cluster version 10).
+    pub has_shared_request_ids: bool,
     /// Its ancestors: ranges that have ended and had its keys.
     pub ancestors: Vec<RangeId>,
     /// The ranges that will take over its keys; empty unless it is about to end.
@@ -263,9 +265,22 @@ pub trait CommittedState: Send + Sync {
     /// Requests a flush of the applied state to disk.
     async fn flush(&self, range: RangeId);
 
-    /// Waits until this node has applied everything that was committed when this was called. Returns whether
-    /// it did.
-    async fn catch_up(&self, range: RangeId, deadline: Instant) -> bool;
+    /// Waits until this node has applied everything that was committed when this was called, for `key` or for
+    /// the whole range. Returns whether it did.
+    async fn catch_up(&self, range: RangeId, key: Option<&[u8]>, deadline: Instant) -> bool;
+
+    /// Like [`CommittedState::decide`], for the `Update` command of a ladder.
+    ///
+    /// # Errors
+    /// [`EventualError`] if it was not committed by `deadline`.
+    async fn decide_ladder(
+        &self,
+        range: RangeId,
+        _command: Command,
+        _deadline: Instant,
+    ) -> Result<LadderOutcome, EventualError> {
+        Err(EventualError::NoRange(range))
+    }
 
     /// Proposes an entry and returns once it is applied locally. Only the leader can do this. After an error
     /// the entry may or may not be committed later.
@@ -301,7 +316,7 @@ pub enum Proposal {
         /// An encoded base. With this entry, the log has everything that this node knows about its dots.
         base: Option<Bytes>,
     },
-    /// The strong attempt of a ladder.
+    /// An eventual write that waits for the log.
     Tentative {
         /// The encoded key.
         key: Bytes,
@@ -341,7 +356,7 @@ impl CommittedState for NoLogs {
 
     async fn flush(&self, _: RangeId) {}
 
-    async fn catch_up(&self, _: RangeId, _: Instant) -> bool {
+    async fn catch_up(&self, _: RangeId, _: Option<&[u8]>, _: Instant) -> bool {
         false
     }
 

@@ -25,6 +25,7 @@ mod restore;
 mod succession;
 
 pub use anti_entropy::repair::RepairResult;
+pub use coordinator::overlap::Fallback;
 pub use coordinator::read::{ReadRequest, ReadResult, SessionRequirement};
 pub use coordinator::removal::Removal;
 pub use coordinator::scan::{ScanRequest, ScanResult};

@@ -10,9 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_proto::internal::{
-    EventualChunk as Chunk, EventualRequest, EventualResponse, Fetched, Joined,
-    KeyState as WireState, Store, Stores, StoresTaken, eventual_request::Request,
-    eventual_response::Response, stores_taken::Refused,
+    EventualChunk as Chunk, EventualRequest, EventualResponse, Joined, KeyState as WireState,
+    Store, Stores, StoresTaken, eventual_request::Request, eventual_response::Response,
+    stores_taken::Refused,
 };
 use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::Engine;
@@ -35,12 +35,16 @@ use crate::chunks::Transfers;
 use crate::coordinator::batching::Lanes;
 use crate::coordinator::dedup::DedupTable;
 use crate::coordinator::estimates::Estimates;
+use crate::coordinator::folds::Folds;
 use crate::coordinator::latency::Latencies;
+use crate::coordinator::peer_writes::PeerWrites;
 use crate::coordinator::replication_stats::ReplicationStats;
 use crate::coordinator::write_observer::WriteObserver;
 use crate::dependencies::{CommittedState, Peers, Placements};
 use crate::error::EventualError;
 use crate::mixed::fence::{COLLECT_INLINE_KEYS_MAX, Fences};
+use crate::mixed::ladder::HeldHints;
+use crate::mixed::leader_clocks::LeaderClocks;
 use crate::replica::hints::Hints;
 use crate::replica::log_entry::Step;
 use crate::replica::rows::INCARNATION_GROUP;
@@ -122,6 +126,10 @@ pub(crate) struct Inner {
     pub(crate) move_state: MoveState,
     pub(crate) copying: Copying,
     pub(crate) dedup: Mutex<DedupTable>,
+    pub(crate) peer_writes: PeerWrites,
+    pub(crate) folds: Folds,
+    pub(crate) held_hints: HeldHints,
+    pub(crate) leader_clocks: LeaderClocks,
     pub(crate) latencies: Latencies,
     /// Replication statistics per peer.
     pub(crate) replication_stats: ReplicationStats,
@@ -223,6 +231,10 @@ impl EventualNode {
             move_state: MoveState::default(),
             copying: Copying::default(),
             dedup: Mutex::default(),
+            peer_writes: PeerWrites::default(),
+            folds: Folds::default(),
+            held_hints: HeldHints::default(),
+            leader_clocks: LeaderClocks::new(),
             latencies: Latencies::default(),
             replication_stats: ReplicationStats::default(),
             estimates: Estimates::default(),
@@ -468,25 +480,7 @@ impl Inner {
             .ok_or_else(|| EventualError::Peer("unknown request type".to_owned()))?;
         match request {
             Request::Stores(stores) => self.handle_stores_async(range, stores).await,
-            Request::Fetch(fetch) => {
-                let wanted = dots_from_wire(&fetch.wanted)?;
-                let (state, missing) = if primary {
-                    let (state, missing) = replica.fetch_with_missing(&fetch.key, &wanted)?;
-                    (Some(state), missing)
-                } else {
-                    let state = replica.fetch_hinted(&fetch.key)?;
-                    let missing = missing_from_hints(state.as_ref(), &wanted);
-                    (state, missing)
-                };
-                let state = state.map(|state| state.encode()).unwrap_or_default();
-                let tentative = primary && replica.has_row(&fetch.key)?;
-                Ok(Response::Fetched(Fetched {
-                    primary,
-                    state,
-                    tentative,
-                    missing: Some(dots_to_wire(&missing)),
-                }))
-            }
+            Request::Fetch(fetch) => self.handle_fetch(&replica, &placement, fetch).await,
             Request::HandOver(hand_over) => {
                 HintedHandoff::new(self)
                     .take_hand_over(&replica, primary, hand_over)
@@ -503,7 +497,7 @@ impl Inner {
                 handle_join(&replica, join).await
             }
             Request::Page(page) if primary => Ok(Response::PageOf(
-                crate::coordinator::scan::serve_page(&replica, &page)?,
+                crate::coordinator::scan::serve_page(self, &replica, &page).await?,
             )),
             Request::RepairNow(_) => {
                 let repaired = Repairer::new(self).repair_now(range).await?;
@@ -520,6 +514,7 @@ impl Inner {
             Request::Chunk(_) | Request::NextChunk(_) => {
                 Err(EventualError::Peer("nested chunk request".to_owned()))
             }
+            Request::Ladder(attempt) => self.handle_attempt(range, attempt).await,
             Request::Decide(decide) => self.handle_proposal(range, decide).await,
             Request::Collect(collect) => self.handle_collect(range, &collect),
             Request::TreeRoot(root) => {
@@ -573,6 +568,7 @@ impl Inner {
             Ok(storing) => storing,
             Err(error) => return reply(respond(Response::Problem(error.to_string()))),
         };
+        self.peer_writes.record(range, &stores.stores);
         let steps = stores.stores.into_iter().map(|store| {
             let Store { key, deltas, .. } = store;
             if primary {
@@ -627,6 +623,7 @@ impl Inner {
     async fn run_maintenance(&self) {
         self.complete_inheritances();
         self.transfers.drop_idle();
+        self.forget_decided_amounts();
         for replica in self.replicas_including_ended() {
             if self.has_ended(replica.range) {
                 continue;

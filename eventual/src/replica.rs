@@ -50,7 +50,7 @@ mod visible;
 use self::append_buffer::AppendBuffer;
 pub(crate) use self::append_buffer::PendingFlush;
 use self::dot_counter::DotCounter;
-pub(crate) use self::local_write::{LocalWrite, WriteMetadata};
+pub(crate) use self::local_write::WriteMetadata;
 pub(crate) use self::open::OpenParams;
 pub(crate) use self::overlay::TrimAction;
 use self::overlay::{Overlay, Row};

@@ -14,8 +14,8 @@ use crate::duration::{format_duration, parse_duration};
 use crate::error::ParseError;
 
 const LEVELS_ALLOWED: &str = "linearizable, bounded:DURATION (above 0), session, stale, \
-     eventual:R with R one of one, quorum, local, local_quorum, all or 1 to 255; for writes an \
-     eventual level may be followed by ,strict and ,memory";
+     eventual:R with R one of one, quorum, local, local_quorum, all or 1 to 255; an eventual \
+    level may be followed by ,strict and, for writes, by ,memory";
 
 /// How many nodes an eventual read asks, or an eventual write is stored on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -101,6 +101,8 @@ pub enum ReadLevel {
     Stale,
     /// The join of committed and tentative state over that many nodes.
     Eventual(Copies),
+    /// As `Eventual`, but only primaries count, not stand-ins.
+    StrictEventual(Copies),
 }
 
 /// The guarantee of a write.
@@ -136,7 +138,7 @@ pub enum Level {
     Eventual {
         /// How many nodes must respond.
         copies: Copies,
-        /// Writes only: whether only primaries count.
+        /// Whether only primaries count.
         strict: bool,
         /// Writes only: when a node acknowledges the write.
         ack: Ack,
@@ -153,7 +155,7 @@ pub enum LevelError {
         level: Level,
     },
     /// A read with a suffix that only writes have.
-    #[error("`{level}`: strict and memory are valid only for writes; reads use eventual:R")]
+    #[error("`{level}`: memory is valid only for writes; reads use eventual:R")]
     WriteSuffix {
         /// The requested level.
         level: Level,
@@ -190,7 +192,7 @@ impl Level {
     ///
     /// # Errors
     ///
-    /// [`LevelError::WriteSuffix`] if it has the suffix `strict` or `memory`.
+    /// [`LevelError::WriteSuffix`] if it has the suffix `memory`.
     pub const fn read(&self) -> Result<ReadLevel, LevelError> {
         match *self {
             Self::Linearizable => Ok(ReadLevel::Linearizable),
@@ -202,6 +204,11 @@ impl Level {
                 strict: false,
                 ack: Ack::Disk,
             } => Ok(ReadLevel::Eventual(copies)),
+            Self::Eventual {
+                copies,
+                strict: true,
+                ack: Ack::Disk,
+            } => Ok(ReadLevel::StrictEventual(copies)),
             Self::Eventual { .. } => Err(LevelError::WriteSuffix { level: *self }),
         }
     }
@@ -238,6 +245,11 @@ impl From<ReadLevel> for Level {
             ReadLevel::Session => Self::Session,
             ReadLevel::Stale => Self::Stale,
             ReadLevel::Eventual(copies) => Self::eventual(copies),
+            ReadLevel::StrictEventual(copies) => Self::Eventual {
+                copies,
+                strict: true,
+                ack: Ack::Disk,
+            },
         }
     }
 }

@@ -203,9 +203,11 @@ fn read_and_write_levels_are_not_interchangeable() {
         })
     );
     let strict: Level = "eventual:one,strict".parse().unwrap();
-    let error = strict.read().unwrap_err();
+    assert_eq!(strict.read(), Ok(ReadLevel::StrictEventual(Copies::One)));
+    let memory: Level = "eventual:one,memory".parse().unwrap();
+    let error = memory.read().unwrap_err();
     assert!(
-        error.to_string().contains("`eventual:one,strict`"),
+        error.to_string().contains("`eventual:one,memory`"),
         "{error}"
     );
     assert_eq!(

@@ -454,5 +454,6 @@ fn receipt(revision: Revision, age: Duration, rung: u32, failed: Vec<String>) ->
         region: String::new(),
         distance: Duration::ZERO,
         by_lease: false,
+        fallback: String::new(),
     }
 }

@@ -92,7 +92,11 @@ peer_requests! {
 fn eventual_class(request: &EventualRequest) -> Class {
     match &request.request {
         Some(
-            Eventual::Stores(_) | Eventual::Fetch(_) | Eventual::Decide(_) | Eventual::Collect(_),
+            Eventual::Stores(_)
+            | Eventual::Fetch(_)
+            | Eventual::Decide(_)
+            | Eventual::Ladder(_)
+            | Eventual::Collect(_),
         ) => Class::Consensus,
         Some(
             Eventual::HandOver(_)

@@ -8,6 +8,7 @@ use std::time::Duration;
 use quorate_proto::internal::{
     HandOver, Stored, eventual_request::Request, eventual_response::Response, hand_over,
 };
+use quorate_types::causal::Dot;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, Task};
 use tokio::task::AbortHandle;
@@ -75,10 +76,17 @@ impl<'a> HintedHandoff<'a> {
         result
     }
 
+    /// The dots of the next hints to deliver to a node.
+    fn next_batch(&self, replica: &Replica, node: NodeId) -> Vec<Dot> {
+        let mut dots = replica.with_hints(|hints| hints.missing_on(node, BATCH_HINTS_MAX));
+        self.inner.held_hints.retain_released(&mut dots);
+        dots
+    }
+
     /// Delivers hints to this node itself, which is a primary. The coordinator of a best-effort hint has
     /// already applied the write; a stand-in that became a primary applies it now.
     fn deliver_hints_locally(&self, replica: &Replica) -> Result<(), EventualError> {
-        let dots = replica.with_hints(|hints| hints.missing_on(self.inner.node, BATCH_HINTS_MAX));
+        let dots = self.next_batch(replica, self.inner.node);
         let mut writes = Vec::new();
         let mut bytes = 0;
         for dot in &dots {
@@ -101,7 +109,7 @@ impl<'a> HintedHandoff<'a> {
     /// Sends hints until the node has them all, fails, or is no longer a primary.
     async fn deliver_hints_to(&self, replica: &Replica, node: NodeId) -> Result<(), EventualError> {
         loop {
-            let dots = replica.with_hints(|hints| hints.missing_on(node, BATCH_HINTS_MAX));
+            let dots = self.next_batch(replica, node);
             let mut items = Vec::new();
             let mut sent_dots = Vec::new();
             let mut bytes = 0;

@@ -8,20 +8,35 @@ use bytes::Bytes;
 use quorate_types::causal::Dot;
 use quorate_types::{RangeId, RequestId, Timestamp};
 
+use crate::coordinator::overlap::Fallback;
 use crate::coordinator::removal::Removal;
 
 /// Most writes that a coordinator remembers for retries.
 const DEDUP_ENTRIES_MAX: usize = 65_536;
 
-/// The local result of an earlier attempt of a write.
+/// Most bytes of other values that a write may carry to the log with its own.
+const PREREQUISITES_MAX_BYTES: usize = 512 << 10;
+
+/// A write as its first attempt planned it.
 #[derive(Clone, Debug)]
 pub(crate) struct AppliedRecord {
     pub(crate) dot: Dot,
     pub(crate) deltas: Vec<Bytes>,
-    /// Deltas that the log must apply first; see `coordinator`.
+    /// Deltas that the log must apply first; see `local`.
     pub(crate) prerequisites: Vec<Bytes>,
     /// What a delete removed.
     pub(crate) removal: Option<Removal>,
+    /// Whether the deltas were planned for the attempt of a ladder.
+    pub(crate) is_ladder: bool,
+    /// Why the deltas may not replace all earlier writes.
+    pub(crate) fallback: Option<Fallback>,
+}
+
+impl AppliedRecord {
+    /// Whether the write can be proposed together with its prerequisites.
+    pub(crate) fn fits_log_entry(&self) -> bool {
+        self.prerequisites.iter().map(Bytes::len).sum::<usize>() <= PREREQUISITES_MAX_BYTES
+    }
 }
 
 /// The result of looking up a request ID.
@@ -92,6 +107,11 @@ impl DedupTable {
         self.floor.is_none_or(|floor| first_tried > floor)
     }
 
+    /// Forgets a write whose deltas were discarded.
+    pub(crate) fn remove(&mut self, range: RangeId, id: RequestId) {
+        self.known.remove(&(range, id));
+    }
+
     /// Records the result of an attempt; `None` if the write was rejected.
     pub(crate) fn end(
         &mut self,
@@ -131,6 +151,8 @@ mod tests {
             deltas: Vec::new(),
             prerequisites: Vec::new(),
             removal: None,
+            is_ladder: false,
+            fallback: None,
         };
         for sequence in 0..=DEDUP_ENTRIES_MAX as u64 {
             assert!(table.is_in_window(Timestamp(sequence)));

@@ -1,5 +1,5 @@
-//! Protects newer values from a forwarded write that arrives late, after its gateway has retried elsewhere and
-//! its session has moved on.
+//! Protects newer values from a write that may have taken effect before: a retry whose first attempt is unknown
+//! here, or a forwarded write that arrives after its gateway has retried elsewhere.
 
 use quorate_types::Timestamp;
 use quorate_types::causal::{Actor, Dot, Dots, KeyState};

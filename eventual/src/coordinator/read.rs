@@ -14,13 +14,15 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use quorate_proto::internal::{
-    Fetch, Join, KeyState as WireState, eventual_request::Request, eventual_response::Response,
+    Fetch, Fetched, Join, KeyState as WireState, WriteIdentity, eventual_request::Request,
+    eventual_response::Response,
 };
 use quorate_types::causal::{Dots, KeyState};
 use quorate_types::{Copies, NodeId, RangeId};
 use tokio::time::Instant;
 
-use crate::dependencies::PeerFailure;
+use crate::coordinator::overlap::{Fallback, REACHABILITY_INTERVAL};
+use crate::dependencies::{PeerFailure, RangePlacement};
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner, dots_from_wire, dots_to_wire, missing_from_hints};
 use crate::quorum::Acks;
@@ -56,6 +58,8 @@ pub struct ReadRequest {
     pub key: Bytes,
     /// How many nodes must respond.
     pub copies: Copies,
+    /// Whether only primaries count.
+    pub strict: bool,
     /// The writes that the responses must cover together.
     pub wanted: SessionRequirement,
     /// When the read times out.
@@ -71,6 +75,8 @@ pub struct ReadResult {
     pub tally: Acks,
     /// No primary responded, so the state may be incomplete.
     pub partial: bool,
+    /// Why the state may lack a write at an overlapping level.
+    pub fallback: Option<Fallback>,
     /// The session's dots that no response covered. Non-empty only if `best_effort_after` was reached.
     pub missing: Dots,
     /// The estimated time after which 99.9 % of such reads see a write that was acknowledged with one copy.
@@ -85,45 +91,40 @@ impl EventualNode {
     /// [`EventualError`]; a read changes nothing.
     pub async fn read(&self, request: ReadRequest) -> Result<ReadResult, EventualError> {
         let inner = &self.inner;
-        let placement = inner.placement(request.range)?;
+        let mut reading = ReadOperation::begin(inner, &request)?;
+        let placement = reading.placement.clone();
         let copies = placement.holders.required_copies(request.copies)?;
-        let me = inner.node;
-        let targets = inner.targets(&placement.holders);
-        let mut candidates: Vec<NodeId> = targets.stand_ins.iter().rev().copied().collect();
-        candidates.extend(targets.primaries.iter().rev());
-        let mut reading = ReadOperation {
-            inner: inner.clone(),
-            range: request.range,
-            key: request.key.clone(),
-            wanted: request.wanted.dots.clone(),
-            is_primary: placement.holders.is_primary(me),
-            replica: inner.replica(request.range)?,
-            responses: Vec::new(),
-            pending: FuturesUnordered::new(),
-            in_flight: Vec::new(),
-            reachable_nodes: candidates.clone(),
-            candidates,
-        };
-        reading
-            .candidates
-            .retain(|node| placement.holders.counts(request.copies, me, *node));
-        reading.read_local(targets.primaries.is_empty())?;
-        let reachable = reading.responses.len() + reading.candidates.len();
-        if reachable < copies {
+        if reading.reachable() < copies {
             return Err(EventualError::Unreachable {
                 range: request.range,
                 required: copies,
-                reachable,
-                missing: targets.missing,
+                reachable: reading.reachable(),
+                missing: reading.unreachable,
             });
         }
-        reading.gather(copies, request.deadline).await?;
+        let log_timeout = placement
+            .overlaps_log(request.copies)
+            .then(|| inner.step_timeout(&placement, request.deadline));
+        let is_behind_log = reading.query(copies, log_timeout, request.deadline).await?;
+        if reading.counted() < copies {
+            return Err(EventualError::TooFewResponses {
+                range: request.range,
+                required: copies,
+                responded: reading.counted(),
+            });
+        }
         let missing = reading.catch_up(&request).await?;
         let done = reading.join()?;
         // A stand-in that responded in place of a primary does not receive other writes.
         let primaries = done.tally.primaries.len().min(copies);
         let visible_after = inner.visible_after(request.range, &placement.holders, primaries);
+        let fallback = if primaries < copies {
+            Some(Fallback::Primaries)
+        } else {
+            is_behind_log.then_some(Fallback::Leader)
+        };
         Ok(ReadResult {
+            fallback,
             missing,
             visible_after,
             ..done
@@ -157,17 +158,59 @@ impl EventualNode {
 }
 
 impl Inner {
-    /// Sends a read request to a peer and records its latency.
-    async fn request_timed(
+    /// Reads a key on a peer.
+    async fn fetch(
         &self,
         to: NodeId,
         range: RangeId,
-        request: Request,
-    ) -> Result<Response, PeerFailure> {
+        fetch: Fetch,
+    ) -> Result<Fetched, PeerFailure> {
         let started = Instant::now();
-        let response = self.request(to, range, request, FETCH_TIMEOUT).await?;
+        let timeout = FETCH_TIMEOUT + Duration::from_millis(fetch.catch_up_ms.into());
+        let Response::Fetched(fetched) = self
+            .request(to, range, Request::Fetch(fetch), timeout)
+            .await?
+        else {
+            return Err(PeerFailure::NoResponse(to));
+        };
         self.latencies.record(to, started.elapsed());
-        Ok(response)
+        if let Some(earlier) = fetched.earlier_attempt.as_deref() {
+            self.peer_writes.record(range, [earlier]);
+        }
+        Ok(fetched)
+    }
+
+    /// Serves a peer's read of a key.
+    pub(crate) async fn handle_fetch(
+        &self,
+        replica: &Replica,
+        placement: &RangePlacement,
+        fetch: Fetch,
+    ) -> Result<Response, EventualError> {
+        let (range, key) = (replica.range, &fetch.key[..]);
+        let primary = placement.holders.is_primary(self.node);
+        let timeout = Duration::from_millis(fetch.catch_up_ms.into());
+        let is_caught_up = primary && self.catch_up_with_log(range, Some(key), timeout).await;
+        let wanted = dots_from_wire(&fetch.wanted)?;
+        let (state, missing) = if primary {
+            let (state, missing) = replica.fetch_with_missing(key, &wanted)?;
+            (Some(state), missing)
+        } else {
+            let state = replica.fetch_hinted(key)?;
+            let missing = missing_from_hints(state.as_ref(), &wanted);
+            (state, missing)
+        };
+        let earlier = fetch
+            .write
+            .and_then(|write| self.peer_writes.find(range, placement, key, write));
+        Ok(Response::Fetched(Fetched {
+            primary,
+            state: state.map(|state| state.encode()).unwrap_or_default(),
+            tentative: primary && replica.has_row(key)?,
+            missing: Some(dots_to_wire(&missing)),
+            is_caught_up,
+            earlier_attempt: earlier.map(Box::new),
+        }))
     }
 }
 
@@ -176,6 +219,8 @@ struct ReplicaResponse {
     node: NodeId,
     is_primary: bool,
     state: Option<KeyState>,
+    /// Whether the peer caught up with the log first.
+    is_caught_up: bool,
     /// The session's dots that the node does not know.
     missing: Dots,
 }
@@ -183,8 +228,16 @@ struct ReplicaResponse {
 type PendingFetch = BoxFuture<'static, (NodeId, Result<ReplicaResponse, PeerFailure>)>;
 
 /// A read in progress.
-struct ReadOperation {
+pub(super) struct ReadOperation {
     inner: Arc<Inner>,
+    placement: Arc<RangePlacement>,
+    /// The write that the read is made for. Peers return its earlier attempt.
+    pub(super) write: Option<WriteIdentity>,
+    strict: bool,
+    /// See `Fetch::catch_up_ms`.
+    catch_up_ms: u32,
+    /// The primaries that were unreachable at the start.
+    unreachable: Vec<NodeId>,
     range: RangeId,
     key: Bytes,
     wanted: Dots,
@@ -202,6 +255,99 @@ struct ReadOperation {
 }
 
 impl ReadOperation {
+    /// Starts a read with the local state.
+    pub(super) fn begin(
+        inner: &Arc<Inner>,
+        request: &ReadRequest,
+    ) -> Result<ReadOperation, EventualError> {
+        let placement = inner.placement(request.range)?;
+        let (holders, me) = (&placement.holders, inner.node);
+        let targets = inner.targets(holders);
+        let reachable_nodes: Vec<NodeId> = targets
+            .primaries
+            .iter()
+            .chain(&targets.stand_ins)
+            .rev()
+            .copied()
+            .collect();
+        let counts = |node: &NodeId| {
+            holders.counts(request.copies, me, *node)
+                && (!request.strict || holders.is_primary(*node))
+        };
+        let mut reading = ReadOperation {
+            inner: inner.clone(),
+            write: None,
+            strict: request.strict,
+            catch_up_ms: 0,
+            unreachable: targets.missing,
+            range: request.range,
+            key: request.key.clone(),
+            wanted: request.wanted.dots.clone(),
+            is_primary: holders.is_primary(me),
+            replica: inner.replica(request.range)?,
+            responses: Vec::new(),
+            pending: FuturesUnordered::new(),
+            in_flight: Vec::new(),
+            candidates: reachable_nodes.iter().copied().filter(counts).collect(),
+            reachable_nodes,
+            placement,
+        };
+        reading.read_local(targets.primaries.is_empty())?;
+        Ok(reading)
+    }
+
+    /// How many primaries have responded.
+    pub(super) fn primaries(&self) -> usize {
+        self.responses.iter().filter(|it| it.is_primary).count()
+    }
+
+    /// How many responses count towards the level.
+    fn counted(&self) -> usize {
+        if self.strict {
+            self.primaries()
+        } else {
+            self.responses.len()
+        }
+    }
+
+    /// How many nodes can count towards the level, before any is asked.
+    pub(super) fn reachable(&self) -> usize {
+        self.counted() + self.candidates.len()
+    }
+
+    /// Tries to get `copies` responses. With `log_timeout`, it also tries for that long to get one from a primary
+    /// that has caught up with the log, and returns whether that failed.
+    ///
+    /// # Errors
+    /// [`EventualError`] if the local replica fails, or if the range has ended.
+    pub(super) async fn query(
+        &mut self,
+        copies: usize,
+        log_timeout: Option<Duration>,
+        deadline: Instant,
+    ) -> Result<bool, EventualError> {
+        let is_behind_log = match log_timeout {
+            None if self.primaries() >= copies => return Ok(false),
+            Some(timeout) if self.primaries() > 0 => {
+                let (inner, key) = (self.inner.clone(), self.key.clone());
+                let catch_up = inner.catch_up_with_log(self.range, Some(&key), timeout);
+                let (is_caught_up, ()) = futures::join!(catch_up, self.gather(copies, deadline));
+                self.read_local(false)?;
+                !is_caught_up
+            }
+            timeout => {
+                // Leave time for the response.
+                self.catch_up_ms = timeout.map_or(0, |timeout| (timeout / 2).as_millis() as u32);
+                self.gather(copies, deadline).await;
+                timeout.is_some() && !self.responses.iter().any(|it| it.is_caught_up)
+            }
+        };
+        if is_behind_log || self.primaries() < copies {
+            self.inner.placement(self.range)?;
+        }
+        Ok(is_behind_log)
+    }
+
     /// Reads the local state. `alone`: no other primary is reachable.
     fn read_local(&mut self, alone: bool) -> Result<(), EventualError> {
         let node = self.inner.node;
@@ -210,6 +356,7 @@ impl ReadOperation {
                 Ok((state, missing)) => self.record_response(ReplicaResponse {
                     node,
                     is_primary: true,
+                    is_caught_up: false,
                     state: Some(state),
                     missing,
                 }),
@@ -225,6 +372,7 @@ impl ReadOperation {
             self.record_response(ReplicaResponse {
                 node,
                 is_primary: false,
+                is_caught_up: false,
                 state,
                 missing,
             });
@@ -254,13 +402,15 @@ impl ReadOperation {
         self.in_flight.push(to);
         let inner = self.inner.clone();
         let hedge_delay = inner.latencies.hedge_delay(to);
-        let (range, key, wanted) = (self.range, self.key.clone(), self.wanted.clone());
+        let (range, wanted) = (self.range, self.wanted.clone());
+        let fetch = Fetch {
+            key: self.key.clone(),
+            wanted: dots_to_wire(&wanted),
+            catch_up_ms: self.catch_up_ms,
+            write: self.write,
+        };
         self.pending.push(Box::pin(async move {
-            let fetch = Fetch {
-                key,
-                wanted: dots_to_wire(&wanted),
-            };
-            let response = inner.request_timed(to, range, Request::Fetch(fetch)).await;
+            let response = inner.fetch(to, range, fetch).await;
             (
                 to,
                 response.and_then(|response| fetched(to, response, wanted)),
@@ -269,40 +419,55 @@ impl ReadOperation {
         Some(hedge_delay)
     }
 
-    /// Sends requests until `copies` nodes have responded, hedging with one more node for each that is slow
-    /// or fails.
-    async fn gather(&mut self, copies: usize, deadline: Instant) -> Result<(), EventualError> {
-        let mut hedge = Instant::now() + FETCH_TIMEOUT;
-        while self.responses.len() + self.pending.len() < copies {
-            let Some(hedge_delay) = self.query_next() else {
-                break;
+    /// Whether a reachable primary has yet to respond.
+    fn awaits_primary(&self) -> bool {
+        let mut awaited = self.in_flight.iter().chain(&self.candidates);
+        awaited.any(|node| {
+            self.placement.holders.is_primary(*node) && self.inner.peers.reachable(*node)
+        })
+    }
+
+    /// Sends requests until `copies` nodes have responded or none is left, hedging with one more node for each that
+    /// is slow or fails. A stand-in lacks most writes, so its response counts only in place of a primary that is
+    /// unreachable, has failed, or has used up three quarters of the time.
+    async fn gather(&mut self, copies: usize, deadline: Instant) {
+        let started = Instant::now();
+        let primaries_deadline = deadline - deadline.saturating_duration_since(started) / 4;
+        let mut hedge = deadline;
+        while self.primaries() < copies {
+            let has_hinted_value =
+                copies == 1 && self.responses.iter().any(|it| it.state.is_some());
+            if self.counted() >= copies
+                && (has_hinted_value
+                    || !self.awaits_primary()
+                    || Instant::now() >= primaries_deadline)
+            {
+                return;
+            }
+            let usable = if self.awaits_primary() {
+                self.primaries()
+            } else {
+                self.counted()
             };
-            hedge = hedge.min(Instant::now() + hedge_delay);
-        }
-        while self.responses.len() < copies {
+            while usable + self.pending.len() < copies
+                && let Some(hedge_delay) = self.query_next()
+            {
+                hedge = hedge.min(Instant::now() + hedge_delay);
+            }
             tokio::select! {
                 biased;
-                Some(response) = self.pending.next() => if !self.record_result(response) {
-                    self.query_next();
-                },
-                () = tokio::time::sleep_until(deadline) => break,
+                response = self.pending.next() => {
+                    let Some(response) = response else { return };
+                    if !self.record_result(response) {
+                        self.query_next();
+                    }
+                }
+                () = tokio::time::sleep_until(deadline) => return,
                 () = tokio::time::sleep_until(hedge) => {
-                    let hedge_delay = self.query_next().unwrap_or(FETCH_TIMEOUT);
-                    hedge = Instant::now() + hedge_delay;
+                    hedge = Instant::now() + self.query_next().unwrap_or(REACHABILITY_INTERVAL);
                 }
             }
-            if self.pending.is_empty() && self.candidates.is_empty() {
-                break;
-            }
         }
-        if self.responses.len() >= copies {
-            return Ok(());
-        }
-        Err(EventualError::TooFewResponses {
-            range: self.range,
-            required: copies,
-            responded: self.responses.len(),
-        })
     }
 
     /// The session's dots that no response covers. A write that any one node knows is reflected in the joined
@@ -358,20 +523,24 @@ impl ReadOperation {
         }
     }
 
+    /// The join of the responses; `None` if only stand-ins without hints have responded.
+    pub(super) fn joined(&self) -> Option<KeyState> {
+        let mut states = self.responses.iter().filter_map(|it| it.state.as_ref());
+        let mut joined = states.next()?.clone();
+        states.for_each(|state| joined.join(state));
+        Some(joined)
+    }
+
     /// Joins the responses, and starts read repair of stale primaries in the background.
     fn join(self) -> Result<ReadResult, EventualError> {
         let mut tally = Acks::default();
-        let mut joined: Option<KeyState> = None;
         for replica_response in &self.responses {
             tally.add(replica_response.node, replica_response.is_primary);
-            match (&mut joined, &replica_response.state) {
-                (Some(joined), Some(state)) => joined.join(state),
-                (None, Some(state)) => joined = Some(state.clone()),
-                (_, None) => {}
-            }
         }
         let partial = tally.primaries.is_empty();
-        let visible = joined.filter(|state| !partial || state.live().len() > 0);
+        let visible = self
+            .joined()
+            .filter(|state| !partial || state.live().len() > 0);
         let Some(state) = visible else {
             return Err(EventualError::AbsenceUnknown { range: self.range });
         };
@@ -393,6 +562,7 @@ impl ReadOperation {
             partial,
             missing: Dots::new(),
             visible_after: None,
+            fallback: None,
         })
     }
 
@@ -439,14 +609,12 @@ fn has_same_live_dots(one: &KeyState, other: &KeyState) -> bool {
         .eq(other.live().map(|(dot, _)| dot))
 }
 
-fn fetched(node: NodeId, response: Response, wanted: Dots) -> Result<ReplicaResponse, PeerFailure> {
+fn fetched(node: NodeId, fetched: Fetched, wanted: Dots) -> Result<ReplicaResponse, PeerFailure> {
     let refused = |error: &dyn std::fmt::Display| PeerFailure::Refused {
         node,
         problem: error.to_string(),
     };
-    let Response::Fetched(fetched) = response else {
-        return Err(PeerFailure::NoResponse(node));
-    };
+
     let state = if fetched.state.is_empty() {
         None
     } else {
@@ -459,6 +627,7 @@ fn fetched(node: NodeId, response: Response, wanted: Dots) -> Result<ReplicaResp
     Ok(ReplicaResponse {
         node,
         is_primary: fetched.primary,
+        is_caught_up: fetched.is_caught_up,
         state,
         missing,
     })

@@ -52,11 +52,10 @@ struct State {
 /// A locally stored write that is to be replicated.
 pub(crate) struct StoredWrite {
     pub(crate) range: RangeId,
-    pub(crate) key: Bytes,
     pub(crate) dot: Dot,
-    pub(crate) deltas: Vec<Bytes>,
+    pub(crate) store: Store,
     pub(crate) memory: bool,
-    pub(crate) required_copies: u8,
+
     /// The local replica that stores it.
     pub(crate) replica: Arc<Replica>,
     pub(crate) is_local_primary: bool,
@@ -111,15 +110,11 @@ impl Replication {
         let write = Arc::new(Replication {
             range: stored.range,
             memory: stored.memory,
-            is_awaited: stored.required_copies > 1 || !is_synced,
+            is_awaited: stored.store.holders_wanted > 1 || !is_synced,
             dot: stored.dot,
             replica: stored.replica,
             is_local_primary: stored.is_local_primary,
-            store: Store {
-                key: stored.key,
-                deltas: stored.deltas,
-                holders_wanted: u32::from(stored.required_copies),
-            },
+            store: stored.store,
             state: Mutex::new(state),
             changed: Notify::new(),
         });
@@ -224,6 +219,11 @@ impl Waiter {
     /// The nodes that have acknowledged so far.
     pub(crate) fn acks(&self) -> Acks {
         self.write.state.lock().acks.clone()
+    }
+
+    /// How many primaries have acknowledged so far.
+    pub(crate) fn primaries(&self) -> usize {
+        self.write.state.lock().acks.count(true)
     }
 
     /// How many acknowledgements count towards a level.

@@ -20,6 +20,7 @@ use quorate_types::query::IndexPlace;
 use quorate_types::{Copies, KeyInterval, NodeId, RangeId};
 use tokio::time::Instant;
 
+use crate::coordinator::overlap::Fallback;
 use crate::coordinator::read::{SESSION_BACKOFF, SESSION_BACKOFF_MAX, SessionRequirement};
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner, dots_from_wire, dots_to_wire};
@@ -73,6 +74,8 @@ pub struct ScanResult {
     pub missing: Dots,
     /// In a `mixed` range, whether the page may contain uncommitted changes.
     pub tentative: bool,
+    /// Why the page may lack a write at an overlapping level.
+    pub fallback: Option<Fallback>,
     /// The staleness estimate, as in `ReadResult`.
     pub visible_after: Option<Duration>,
 }
@@ -86,6 +89,8 @@ struct ReplicaPage {
     /// The session's dots that the replica does not know.
     missing: Dots,
     tentative: bool,
+    /// Whether the replica caught up with the log first.
+    is_caught_up: bool,
     /// Index entries, if they were requested.
     entries: Vec<Bytes>,
 }
@@ -125,13 +130,13 @@ impl EventualNode {
         request: &ScanRequest,
         index: u64,
         (from, end_term): (&IndexPlace, &Bytes),
-    ) -> Result<IndexPage, EventualError> {
+    ) -> Result<(IndexPage, Option<Fallback>), EventualError> {
         let only = Only::Entries(page::Entries {
             index,
             from: from.encode(),
             end_term: end_term.clone(),
         });
-        let (parts, _) = self.gather(request, Some(&only)).await?;
+        let (parts, done) = self.gather(request, Some(&only)).await?;
         let pages = parts.iter().map(|part| {
             Ok(IndexPage {
                 entries: part
@@ -143,7 +148,7 @@ impl EventualNode {
             })
         });
         let pages = pages.collect::<Result<Vec<_>, EventualError>>()?;
-        Ok(IndexPage::merge(pages))
+        Ok((IndexPage::merge(pages), done.fallback))
     }
 
     /// A counter of the changes to this node's replica of a range; `None` if the replica is unavailable.
@@ -191,7 +196,14 @@ impl EventualNode {
             if missing_dots.is_empty()
                 || request.wanted.best_effort_after.is_some() && retry_at >= best_effort_at
             {
+                let is_behind_log = placement.overlaps_log(request.copies)
+                    && !parts.iter().any(|part| part.is_caught_up);
+                if is_behind_log {
+                    // Fails if the range has ended.
+                    inner.placement(request.range)?;
+                }
                 let gathered = GatherMetadata {
+                    fallback: is_behind_log.then_some(Fallback::Leader),
                     missing: missing_dots,
                     visible_after: inner.visible_after(request.range, &placement.holders, required),
                 };
@@ -214,6 +226,7 @@ impl EventualNode {
 
 /// Metadata of the gathered pages.
 struct GatherMetadata {
+    fallback: Option<Fallback>,
     missing: Dots,
     visible_after: Option<Duration>,
 }
@@ -222,6 +235,7 @@ impl GatherMetadata {
     fn attach_to(self, rows: ScanResult) -> ScanResult {
         ScanResult {
             missing: self.missing,
+            fallback: self.fallback,
             visible_after: self.visible_after,
             ..rows
         }
@@ -285,7 +299,17 @@ async fn part(
     request: &ScanRequest,
     only: Option<&Only>,
 ) -> Result<ReplicaPage, EventualError> {
+    let placement = inner.placement(request.range)?;
+    // One primary that has caught up with the log is enough, and the local one is always asked.
+    let serves_locally = || {
+        placement.holders.is_primary(inner.node)
+            && inner.replica(request.range).is_ok_and(|it| it.is_filled())
+    };
+    let must_catch_up =
+        placement.overlaps_log(request.copies) && (node == inner.node || !serves_locally());
+    let log_timeout = must_catch_up.then(|| inner.step_timeout(&placement, request.deadline));
     let page = Page {
+        catch_up_ms: log_timeout.map_or(0, |timeout| timeout.as_millis() as u32),
         start: request.start.clone(),
         end: request.end.clone(),
         reverse: request.reverse,
@@ -295,7 +319,7 @@ async fn part(
         only: only.cloned(),
     };
     let response = if node == inner.node {
-        serve_page(&*inner.replica(request.range)?, &page)?
+        serve_page(inner, &*inner.replica(request.range)?, &page).await?
     } else {
         let page_request = Request::Page(page);
         match inner
@@ -313,6 +337,7 @@ async fn part(
     Ok(ReplicaPage {
         node,
         tentative: response.tentative,
+        is_caught_up: response.is_caught_up,
         entries: response.entries,
         states: states.collect::<Result<_, EventualError>>()?,
         base: KeyState::decode(&response.base)?.context().clone(),
@@ -364,11 +389,18 @@ fn join_pages(mut parts: Vec<ReplicaPage>, reverse: bool) -> ScanResult {
         missing: Dots::new(),
         tentative: parts.iter().any(|part| part.tentative),
         visible_after: None,
+        fallback: None,
     }
 }
 
 /// Builds this primary's response to a page request.
-pub(crate) fn serve_page(replica: &Replica, page: &Page) -> Result<PageOf, EventualError> {
+pub(crate) async fn serve_page(
+    inner: &Inner,
+    replica: &Replica,
+    page: &Page,
+) -> Result<PageOf, EventualError> {
+    let timeout = Duration::from_millis(page.catch_up_ms.into());
+    let is_caught_up = inner.catch_up_with_log(replica.range, None, timeout).await;
     let rows = usize::try_from(page.rows_max).unwrap_or(usize::MAX);
     let bytes = usize::try_from(page.bytes_max).unwrap_or(usize::MAX);
     // Check before reading the rows, so that they are at least as new.
@@ -415,6 +447,7 @@ pub(crate) fn serve_page(replica: &Replica, page: &Page) -> Result<PageOf, Event
         resume: page.resume.unwrap_or_default(),
         missing: Some(dots_to_wire(&missing)),
         tentative: page.tentative,
+        is_caught_up,
         entries,
     })
 }
@@ -462,6 +495,7 @@ mod tests {
             resume: resume.map(|key| Bytes::from_static(key.as_bytes())),
             missing: Dots::new(),
             tentative: false,
+            is_caught_up: false,
             entries: Vec::new(),
         }
     }

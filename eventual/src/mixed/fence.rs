@@ -249,7 +249,7 @@ impl Inner {
     }
 
     /// Commits the collected states that are new to the log. Returns whether there were any.
-    async fn commit_fence(
+    pub(crate) async fn commit_fence(
         &self,
         range: RangeId,
         collected_states: BTreeMap<Bytes, KeyState>,

@@ -1,10 +1,8 @@
-//! Proposals to the Raft log of a `mixed` range, forwarded to its leader; the strong attempts of ladders; and
-//! checks whether a key's view is committed.
+//! Proposals to the Raft log of a `mixed` range, forwarded to its leader, and checks whether a key's view is
+//! committed.
 //!
-//! A strong attempt proposes the same deltas that the next rung may replicate, so an attempt that commits
-//! late is a harmless duplicate.
-//!
-//! Not here: the log, which is reached through `dependencies::CommittedState`, and fences (`fence`).
+//! Not here: the log, which is reached through `dependencies::CommittedState`, fences (`fence`), and ladders
+//! from cluster version 10 on (`ladder`).
 
 use std::time::Duration;
 
@@ -18,6 +16,7 @@ use quorate_types::{NodeId, RangeId, Revision};
 use tokio::time::Instant;
 
 use crate::coordinator::WriteRequest;
+use crate::coordinator::dedup::AppliedRecord;
 use crate::dependencies::{Proposal, RangePlacement};
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner};
@@ -25,9 +24,8 @@ use crate::node::{EventualNode, Inner};
 /// Pause before a failed proposal is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
-/// Most bytes of other values that a strong attempt may carry to the log with its own. Above this the attempt
-/// is skipped, and absorption commits the values soon after.
-const PREREQUISITES_MAX_BYTES: usize = 512 << 10;
+/// Why a strong rung is skipped if its prerequisites are too large. Absorption commits them soon after.
+pub(super) const TOO_LARGE: &str = "the key has too much uncommitted data for one log entry";
 
 /// Why a strong rung was not met.
 pub(crate) enum ProposeError {
@@ -35,6 +33,16 @@ pub(crate) enum ProposeError {
     NoMajority,
     /// It was proposed and may still be committed.
     TimedOut,
+}
+
+impl ProposeError {
+    /// The reason in a receipt.
+    pub(super) fn reason(&self) -> &'static str {
+        match self {
+            Self::NoMajority => "no majority in reach",
+            Self::TimedOut => "not committed in time",
+        }
+    }
 }
 
 impl Inner {
@@ -45,6 +53,19 @@ impl Inner {
         proposal: &Proposal,
         deadline: Instant,
     ) -> Result<Revision, ProposeError> {
+        self.ask_leader(range, deadline, |to| {
+            self.propose_at(to, range, proposal, deadline)
+        })
+        .await
+    }
+
+    /// Calls `ask` with the presumed leader until it succeeds, or until `deadline`.
+    pub(super) async fn ask_leader<T, Asked: Future<Output = Result<T, EventualError>>>(
+        &self,
+        range: RangeId,
+        deadline: Instant,
+        ask: impl Fn(NodeId) -> Asked,
+    ) -> Result<T, ProposeError> {
         let Ok(placement) = self.placement(range) else {
             return Err(ProposeError::NoMajority);
         };
@@ -54,11 +75,11 @@ impl Inner {
         let attempts = async {
             let mut attempt = 0;
             // The log of a range that has ended commits nothing more.
-            while self.placements.place(range).is_some() {
+            while self.placements.place(range).is_some() && Instant::now() < deadline {
                 let to = self.next_proposal_target(range, &placement, attempt);
                 attempt += 1;
-                match self.propose_at(to, range, proposal, deadline).await {
-                    Ok(revision) => return Some(revision),
+                match ask(to).await {
+                    Ok(result) => return Some(result),
                     Err(error) => tracing::debug!(%range, %error, "failed to commit proposal"),
                 }
                 tokio::time::sleep(RETRY_PAUSE).await;
@@ -217,50 +238,33 @@ pub(crate) struct StrongOutcome {
     pub(crate) met_rung: Option<(usize, Revision)>,
     /// Why each earlier rung failed.
     pub(crate) failed: Vec<&'static str>,
+    /// The log knows the request ID for a different write, so this one was discarded.
+    pub(crate) is_reused: bool,
+}
+
+impl StrongOutcome {
+    /// Records that all remaining strong rungs fail for one reason.
+    pub(super) fn fail_rest(&mut self, request: &WriteRequest, reason: &'static str) {
+        self.failed.resize(request.strong.len(), reason);
+    }
 }
 
 impl EventualNode {
-    /// Catches up with the Raft log before a ladder's write is planned from the local view, using at most
-    /// half of the first rung's time. Otherwise, on a lagging coordinator, a put would become a sibling of
-    /// the put before it.
-    pub(crate) async fn catch_up_for_ladder(&self, request: &WriteRequest) {
-        let Some(first) = request.strong.first().filter(|_| request.seen.is_none()) else {
-            return;
-        };
-        let inner = &self.inner;
-        let Ok(placement) = inner.placement(request.range) else {
-            return;
-        };
-        if !inner.has_majority(&placement) {
-            return;
-        }
-        let now = Instant::now();
-        let half = now + first.saturating_duration_since(now) / 2;
-        if !inner.committed_state.catch_up(request.range, half).await {
-            tracing::debug!(range = %request.range, "catch-up failed; ladder uses the local view");
-        }
-    }
-
-    /// Tries the strong rungs of a ladder, each until its deadline. The log applies `prerequisites` first, in the
-    /// same entry.
+    /// Tries the strong rungs of a ladder before cluster version 10. The log only commits the deltas that the
+    /// coordinator has already published.
     pub(crate) async fn try_strong_rungs(
         &self,
         request: &WriteRequest,
-        prerequisites: &[Bytes],
-        deltas: &[Bytes],
+        record: &AppliedRecord,
     ) -> StrongOutcome {
         let mut strong = StrongOutcome::default();
-        if request.strong.is_empty() {
-            return strong;
-        }
-        if prerequisites.iter().map(Bytes::len).sum::<usize>() > PREREQUISITES_MAX_BYTES {
-            let reason = "the key has too much uncommitted data for one log entry";
-            strong.failed = vec![reason; request.strong.len()];
+        if request.strong.is_empty() || !record.fits_log_entry() {
+            strong.fail_rest(request, TOO_LARGE);
             return strong;
         }
         let proposal = Proposal::Tentative {
             key: request.key.clone(),
-            deltas: [prerequisites, deltas].concat(),
+            deltas: [&record.prerequisites[..], &record.deltas].concat(),
         };
         for (index, deadline) in request.strong.iter().enumerate() {
             // Boxed, to keep the future of a write without strong rungs small.
@@ -269,8 +273,7 @@ impl EventualNode {
                     strong.met_rung = Some((index, revision));
                     return strong;
                 }
-                Err(ProposeError::NoMajority) => strong.failed.push("no majority in reach"),
-                Err(ProposeError::TimedOut) => strong.failed.push("not committed in time"),
+                Err(error) => strong.failed.push(error.reason()),
             }
         }
         strong

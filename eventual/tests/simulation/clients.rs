@@ -36,6 +36,7 @@ pub fn write_request(range: RangeId, key: Bytes, update: Update, rung: WriteRung
         seen: None,
         session: SessionDots::default(),
         sent_at: None,
+        is_retry: false,
         expiry: None,
         timestamp: Timestamp(1_700_000_000_000_000),
         request_id: None,
@@ -64,6 +65,7 @@ pub async fn read(
         range,
         key,
         copies,
+        strict: false,
         wanted: SessionRequirement::default(),
         deadline: Instant::now() + Duration::from_millis(800),
     };

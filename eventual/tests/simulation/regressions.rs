@@ -57,6 +57,7 @@ fn store(number: u64, deltas: Vec<Bytes>, memory: bool) -> Request {
         key: key(number),
         deltas,
         holders_wanted: 1,
+        ..Default::default()
     };
     Request::Stores(Stores {
         stores: vec![store],
@@ -220,6 +221,7 @@ fn best_effort_hint_is_upgraded_when_counted() {
                 key: key(1),
                 deltas: vec![delta(1, Some("value"))],
                 holders_wanted,
+                ..Default::default()
             };
             let stores = vec![request];
             let memory = false;

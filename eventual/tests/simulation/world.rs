@@ -102,6 +102,7 @@ impl Placements for Catalog {
             leaving: Vec::new(),
             policy,
             expires_whole_counters: policy.has_counters(),
+            has_shared_request_ids: true,
             has_log: false,
             absorbs_above_gaps: false,
             ancestors: Vec::new(),

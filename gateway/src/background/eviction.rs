@@ -212,6 +212,7 @@ impl Gateway {
             seen: Some(state.context().clone()),
             session: SessionDots::default(),
             sent_at: None,
+            is_retry: false,
             expiry: None,
             timestamp: self.node().clock(),
             author: Author::NONE,

@@ -15,15 +15,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_cluster::version::ONE_COPY_VERSION;
 use quorate_eventual::{
-    EventualError, ReadRequest, ReadResult, WriteRequest, WriteResult, WriteRung,
+    EventualError, Fallback, ReadRequest, ReadResult, WriteRequest, WriteResult, WriteRung,
 };
 use quorate_proto::changes;
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::causal::{Context as Seen, Dot, Dots, KeyState, Update};
-use quorate_types::limits::RESPONSE_MAX_BYTES;
+use quorate_types::limits::{CLOCK_OFFSET_MAX, RESPONSE_MAX_BYTES};
 use quorate_types::{
-    ConflictPolicy, Mode, NodeId, Operation, RangeId, Revision, Timestamp, boxed_future,
+    ConflictPolicy, Mode, NodeId, Operation, RangeId, ReadLevel, Revision, Timestamp, boxed_future,
 };
 use tokio::time::Instant;
 
@@ -91,6 +92,11 @@ fn seen_by_writer(update: &Update, done: &WriteResult) -> SessionSeen {
         | Update::Fields(_) => seen.merge(&SessionSeen::from_context(done.state.context())),
     }
     seen
+}
+
+/// The `fallback` field of a receipt.
+fn fallback_name(fallback: Option<Fallback>) -> String {
+    fallback.map_or("", Fallback::as_str).to_owned()
 }
 
 impl Gateway {
@@ -176,7 +182,7 @@ impl Gateway {
         &self,
         write: &EventualWrite<'_>,
         context: &Context,
-        request: impl Fn() -> Request,
+        request: impl Fn(Option<v1::RequestId>) -> Request,
         respond: impl FnOnce(EventualWriteResult) -> Result<T, GatewayError>,
     ) -> Result<T, GatewayError> {
         let lost = AtomicBool::new(false);
@@ -189,7 +195,7 @@ impl Gateway {
         write: &EventualWrite<'_>,
         lost: &AtomicBool,
         context: &Context,
-        request: impl Fn() -> Request,
+        request: impl Fn(Option<v1::RequestId>) -> Request,
         respond: impl FnOnce(EventualWriteResult) -> Result<T, GatewayError>,
     ) -> Result<T, GatewayError> {
         let key_ref = &write.key_ref;
@@ -200,6 +206,17 @@ impl Gateway {
         } else {
             ResendPolicy::Never
         };
+        // After a lost response, the next coordinator gets a retry.
+        let write_id = || {
+            let own_retry = lost
+                .load(Ordering::Relaxed)
+                .then(|| context.arrived.elapsed());
+            WriteId {
+                retry_age: write.request_id.retry_age.or(own_retry),
+                ..write.request_id
+            }
+        };
+        let request = || request(request_id_to_wire(&write_id()));
         let is_local = self.runs_ladder_locally(write, context);
         let (range, quorum) = (key_ref.range, Quorum::for_write(write.plan));
         if !is_local
@@ -209,14 +226,10 @@ impl Gateway {
         {
             return Ok(done);
         }
-        let mut seen = self.decode_context(key_ref, write.context)?;
-        let mut shown = write
+        let seen = self.decode_context(key_ref, write.context)?;
+        let shown = write
             .context
             .and_then(|sealed| self.shown_dot_of_context(sealed));
-        if is_local && seen.is_none() {
-            let found = Box::pin(self.discover_key_state(write, context)).await?;
-            (seen, shown) = (Some(found.dots), found.shown);
-        }
         self.advance_for_session(&write.session, key_ref.range.id);
         let now = self.node().clock();
         let expiry = (write.ttl > 0).then(|| Timestamp(now.0.saturating_add(write.ttl)));
@@ -233,20 +246,29 @@ impl Gateway {
             ack: rung.ack,
             deadline: until(rung.budget),
         });
+        let (is_retry, first_tried) =
+            (write_id().retry_age.is_some(), write.request_id.first_tried);
+        let sent_at = if is_retry {
+            Some(self.on_slowest_clock(first_tried))
+        } else {
+            let forwarded = context.forwarded.filter(|_| write.session.has_token());
+            forwarded.and_then(|forwarded| forwarded.sent_at)
+        };
         let mut request = WriteRequest {
             range: key_ref.range.id,
             key: key_ref.key.clone(),
             update: write.update.clone(),
             seen,
             session: write.session.seen_before(key_ref.range.id),
-            sent_at: context
-                .forwarded
-                .filter(|_| write.session.has_token())
-                .and_then(|forwarded| forwarded.sent_at),
+            sent_at,
+            is_retry,
             expiry,
-            timestamp: now,
+            // A retry must not look newer than the writes that followed its first attempt.
+            timestamp: sent_at
+                .filter(|_| is_retry && write.update.is_repeatable())
+                .unwrap_or(now),
             author: context.author,
-            request_id: Some((write.request_id.id, write.request_id.first_tried)),
+            request_id: Some((write.request_id.id, first_tried)),
             digest: context.digest,
             strong,
             rungs: rungs.collect(),
@@ -254,6 +276,17 @@ impl Gateway {
         self.throttle_eventual_write(&request, context).await?;
         let done = self.write_through_splits(&mut request, context).await?;
         respond(self.write_result(write, done, shown, context)?)
+    }
+
+    /// A time that every node's clock had reached when this node's showed `time`.
+    fn on_slowest_clock(&self, time: Timestamp) -> Timestamp {
+        let catalog = self.node().catalog();
+        let offsets = catalog
+            .nodes()
+            .iter()
+            .filter_map(|node| self.node().peer_clock_offset(node.id));
+        let lag = offsets.map(|offset| offset.lower).fold(0, i64::min);
+        time.saturating_sub(Duration::from_micros(lag.unsigned_abs()).min(CLOCK_OFFSET_MAX))
     }
 
     /// Applies backpressure while this node's disk is behind. A write of a `mixed` keyspace with a
@@ -296,8 +329,8 @@ impl Gateway {
             .collect();
         receipt.rung = u32::try_from(done.rung).unwrap_or(u32::MAX);
         receipt.replayed = done.replayed;
-        receipt.tentative =
-            key_ref.keyspace.options.mode == Mode::Mixed && done.committed.is_none();
+        receipt.tentative = done.is_tentative;
+        receipt.fallback = fallback_name(done.fallback);
         let siblings = self.count_siblings(key_ref.keyspace, &done.state);
         receipt.siblings = u32::try_from(siblings).unwrap_or(u32::MAX);
         if !key_ref.keyspace.options.conflict.is_typed() && siblings > 0 {
@@ -327,7 +360,7 @@ impl Gateway {
 
     /// The number of siblings that a read reports. Elements of a set, amounts of a counter and expired
     /// values are not siblings.
-    fn count_siblings(&self, keyspace: &KeyspaceView, state: &KeyState) -> usize {
+    pub(crate) fn count_siblings(&self, keyspace: &KeyspaceView, state: &KeyState) -> usize {
         let policy = keyspace.options.conflict;
         let is_conflict_free = matches!(policy, ConflictPolicy::Counter | ConflictPolicy::Set);
         if is_conflict_free || state.live().len() <= 1 {
@@ -370,8 +403,7 @@ impl Gateway {
             request_id: self.resolve_write_id(request.request_id.as_ref())?,
             is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
-        let request_id = request_id_to_wire(&write.request_id);
-        let resend = || {
+        let resend = |request_id| {
             Request::Put(v1::PutRequest {
                 request_id,
                 ..request.clone()
@@ -405,8 +437,7 @@ impl Gateway {
             request_id: self.resolve_write_id(request.request_id.as_ref())?,
             is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
-        let request_id = request_id_to_wire(&write.request_id);
-        let resend = || {
+        let resend = |request_id| {
             Request::Delete(v1::DeleteRequest {
                 request_id,
                 ..request.clone()
@@ -444,7 +475,12 @@ impl Gateway {
         let plan = consistency::write_plan(&keyspace.name, mode, Operation::Write, consistency)?;
         let plan = match plan {
             WritePlan::Eventual(plan) => plan,
-            // The write still needs a dot, because the log commits it as a delta.
+            WritePlan::Strong(_)
+                if mode == Mode::Mixed && catalog.cluster_version() >= ONE_COPY_VERSION =>
+            {
+                return self.linearizable_update(keyspace, &request, context).await;
+            }
+            // Older nodes can only commit the deltas of an eventual write.
             WritePlan::Strong(budget) if mode == Mode::Mixed => EventualPlan {
                 strong: vec![budget],
                 rungs: Vec::new(),
@@ -466,8 +502,7 @@ impl Gateway {
             request_id: self.resolve_write_id(request.request_id.as_ref())?,
             is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
-        let request_id = request_id_to_wire(&write.request_id);
-        let resend = || {
+        let resend = |request_id| {
             Request::Update(v1::UpdateRequest {
                 request_id,
                 ..request.clone()
@@ -504,9 +539,10 @@ impl Gateway {
         context: &Context,
         request: impl Fn() -> Request,
     ) -> Result<v1::GetResponse, GatewayError> {
+        let strict = matches!(read.level, ReadLevel::StrictEventual(_));
         let quorum = Quorum {
             copies: read.copies,
-            strict: false,
+            strict,
             is_write: false,
         };
         if let Some(response) = self
@@ -520,6 +556,7 @@ impl Gateway {
             range: key_ref.range.id,
             key: key_ref.key.clone(),
             copies: read.copies,
+            strict,
             wanted: read
                 .session
                 .eventual_requirement(key_ref.range.id, context.deadline),
@@ -551,6 +588,7 @@ impl Gateway {
         receipt.session_token = read
             .session
             .token_after(key_ref.range.id, &seen, group.as_deref());
+        receipt.fallback = fallback_name(done.fallback);
         receipt.session_missing = describe_missing(&done.missing);
         receipt.visible_after_us = done.visible_after.map(as_micros);
         receipt.tentative = self.is_tentative(key_ref, &done.state)?;

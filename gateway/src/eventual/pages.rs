@@ -7,7 +7,7 @@ use quorate_proto::v1;
 use quorate_types::Copies;
 use quorate_types::causal::KeyState;
 
-use super::typed;
+use super::{fallback_name, typed};
 use crate::gateway::Gateway;
 use crate::request::consistency;
 use crate::request::errors::GatewayError;
@@ -116,6 +116,7 @@ impl Gateway {
         v1::Receipt {
             session_token: scan.session.token_after(range.id, &seen, group.as_deref()),
             tentative: done.tentative,
+            fallback: fallback_name(done.fallback),
             session_missing: describe_missing(&done.missing),
             visible_after_us: done.visible_after.map(as_micros),
             ..self.eventual_receipt(range, rung, holders, &scan.context)

@@ -18,14 +18,15 @@ use quorate_eventual::{
 };
 use quorate_proto::internal::eventual_request::Request;
 use quorate_proto::internal::{
-    Absorb, EventualRequest, EventualResponse, Tentative, absorb, command, eventual_response,
+    Absorb, Command, EventualRequest, EventualResponse, LadderOutcome, Tentative, absorb, command,
+    eventual_response,
 };
 use quorate_proto::v1::EventualStatus;
-use quorate_raft::machine::ApplyOutcome;
+use quorate_raft::machine::{Applied, ApplyOutcome, ApplyRefusal};
 use quorate_raft::{EventualHandler, EventualResponder, Group, RaftNode};
 use quorate_storage::engine::{IndexPage, IndexRequest, RangeTable, ScanRequest};
-use quorate_types::causal::{Dots, KeyState};
-use quorate_types::{Mode, NodeId, RangeId, Revision, Ring, Task, Timestamp};
+use quorate_types::causal::{Delta, Dots, KeyState};
+use quorate_types::{ConflictPolicy, Mode, NodeId, RangeId, Revision, Ring, Task, Timestamp};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::RwLock;
 
@@ -78,7 +79,9 @@ impl Peers for RaftPeers {
             Some(Request::Decide(decide)) if !decide.deltas.is_empty() && !self.reachable(to) => {
                 return Err(PeerFailure::NotSent(to));
             }
-            Some(Request::Decide(_)) => self.0.call_peer(to, range, request, timeout).await,
+            Some(Request::Decide(_) | Request::Ladder(_)) => {
+                self.0.call_peer(to, range, request, timeout).await
+            }
             // A node repairs one range at a time, so it must not wait for a peer that has failed meanwhile.
             Some(
                 Request::TreeRoot(_)
@@ -160,6 +163,28 @@ const CATCH_UP_PAUSE: Duration = Duration::from_millis(5);
 struct RaftCommittedState(RaftNode);
 
 impl RaftCommittedState {
+    /// Commits a command through the local replica, which must be the leader.
+    async fn propose(
+        &self,
+        range: RangeId,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<(Arc<Group>, Applied), EventualError> {
+        let group = self.0.group(range).ok_or(EventualError::NoRange(range))?;
+        // Its Raft core may be waiting for a vote to be synced, and would not even reject the proposal.
+        if self.0.is_disk_slow(self.0.node_id()) && !group.is_leader() {
+            let reason = "this replica is not the leader".to_owned();
+            return Err(EventualError::NotCommitted { range, reason });
+        }
+        match group.propose(command, deadline).await {
+            Ok(proposed) => Ok((group, proposed.applied)),
+            Err(error) => Err(EventualError::NotCommitted {
+                range,
+                reason: error.to_string(),
+            }),
+        }
+    }
+
     /// Whether a replica may have less committed state than an earlier replica of its range on this node.
     ///
     /// The eventual store outlives a Raft replica if the range moves away and back, and its clock covers the
@@ -282,18 +307,75 @@ impl CommittedState for RaftCommittedState {
         }
     }
 
-    async fn catch_up(&self, range: RangeId, deadline: Instant) -> bool {
+    async fn catch_up(&self, range: RangeId, key: Option<&[u8]>, deadline: Instant) -> bool {
         let Some(group) = self.0.group(range) else {
             return false;
         };
+        let group = &*group;
+        let barrier = || async move {
+            match key {
+                Some(key) => group.read_barrier_for_key(key, deadline).await,
+                None => group.read_barrier(deadline).await,
+            }
+        };
         // A replica that has not heard of a leader yet may do so in a moment.
-        while group.read_barrier(deadline).await.is_err() {
+        while barrier().await.is_err() {
             if Instant::now() + CATCH_UP_PAUSE >= deadline {
                 return false;
             }
             tokio::time::sleep(CATCH_UP_PAUSE).await;
         }
-        true
+        // Later writes are in the logs of the successors.
+        !group.has_ended()
+    }
+
+    async fn decide_ladder(
+        &self,
+        range: RangeId,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<LadderOutcome, EventualError> {
+        let Some(command::Operation::Update(update)) = &command.operation else {
+            return Err(EventualError::Peer(
+                "the attempt is not an update".to_owned(),
+            ));
+        };
+        let (key, first_delta) = (update.key.clone(), update.deltas.first().cloned());
+        let is_typed = update.conflict.parse().is_ok_and(ConflictPolicy::is_typed);
+        let (group, applied) = self.propose(range, command, deadline).await?;
+        let (is_linearizable, has_deleted_key) = match &applied.outcome {
+            ApplyOutcome::Updated {
+                is_linearizable,
+                has_deleted_key,
+                ..
+            } => (*is_linearizable, *has_deleted_key),
+            ApplyOutcome::Deduplicated {
+                closed: false,
+                succeeded,
+                deleted,
+            } => (*succeeded, *deleted > 0),
+            rejected => {
+                return Ok(LadderOutcome {
+                    is_reused: *rejected == ApplyOutcome::Refused(ApplyRefusal::RequestIdReused),
+                    ..LadderOutcome::default()
+                });
+            }
+        };
+        let mut outcome = LadderOutcome {
+            revision: applied.revision.0,
+            is_replayed: applied.replayed,
+            is_linearizable,
+            has_deleted_key,
+            ..LadderOutcome::default()
+        };
+        if let Some(delta) = first_delta.filter(|_| applied.replayed) {
+            let dot = [Delta::decode(&delta)?.dot].into_iter().collect();
+            outcome.has_other_dots = !group.uncommitted(Some(&key), &dot).is_empty();
+        }
+        if is_typed && let Some(state) = group.state_after(&key, applied) {
+            outcome.state = state.encode();
+        }
+        Ok(outcome)
     }
 
     async fn decide(
@@ -302,12 +384,6 @@ impl CommittedState for RaftCommittedState {
         proposal: Proposal,
         deadline: Instant,
     ) -> Result<Revision, EventualError> {
-        let group = self.0.group(range).ok_or(EventualError::NoRange(range))?;
-        // Its Raft core may be waiting for a vote to be synced, and would not even reject the proposal.
-        if self.0.is_disk_slow(self.0.node_id()) && !group.is_leader() {
-            let reason = "this replica is not the leader".to_owned();
-            return Err(EventualError::NotCommitted { range, reason });
-        }
         let operation = match proposal {
             Proposal::Absorb { items, base } => command::Operation::Absorb(Absorb {
                 items: items
@@ -320,18 +396,15 @@ impl CommittedState for RaftCommittedState {
                 command::Operation::Tentative(Tentative { key, deltas })
             }
         };
-        match group.propose(command_without_id(operation), deadline).await {
-            Ok(proposed) => match proposed.applied.outcome {
-                ApplyOutcome::Refused(refusal) => Err(EventualError::NotCommitted {
-                    range,
-                    reason: format!("the proposal was rejected: {refusal:?}"),
-                }),
-                _ => Ok(proposed.applied.revision),
-            },
-            Err(error) => Err(EventualError::NotCommitted {
+        let (_, applied) = self
+            .propose(range, command_without_id(operation), deadline)
+            .await?;
+        match applied.outcome {
+            ApplyOutcome::Refused(refusal) => Err(EventualError::NotCommitted {
                 range,
-                reason: error.to_string(),
+                reason: format!("the proposal was rejected: {refusal:?}"),
             }),
+            _ => Ok(applied.revision),
         }
     }
 }
@@ -467,6 +540,7 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
                 leaving: range.moves.leaving.iter().copied().map(NodeId).collect(),
                 policy: keyspace.options.conflict,
                 expires_whole_counters: catalog.expires_whole_counters(keyspace.options.conflict),
+                has_shared_request_ids: catalog.cluster_version() >= ONE_COPY_VERSION,
                 has_log: keyspace.options.mode == Mode::Mixed,
                 absorbs_above_gaps: catalog.cluster_version() >= ONE_COPY_VERSION,
                 ancestors: range.lineage.ancestors.clone(),

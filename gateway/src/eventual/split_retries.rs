@@ -66,7 +66,6 @@ impl Gateway {
                 let has_time = |deadline| Instant::now() + SUCCESSOR_RETRY_PAUSE < deadline;
                 is_changing
                     && request.request_id.is_some()
-                    && request.strong.is_empty()
                     && request.rungs.last().is_some_and(|it| has_time(it.deadline))
             }
             _ => false,

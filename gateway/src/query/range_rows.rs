@@ -340,14 +340,15 @@ impl Gateway {
                 .eventual()
                 .entries(&scan_request, request.index, span)
                 .await;
-            let mut found = found.map_err(convert_error)?;
+            let (mut found, fallback) = found.map_err(convert_error)?;
             let mut keys: Vec<Bytes> = found.entries.iter().map(|item| item.key.clone()).collect();
             keys.sort_unstable();
             keys.dedup();
             let mut states: BTreeMap<Bytes, KeyState> = BTreeMap::new();
             while !keys.is_empty() || receipts.is_empty() {
                 let done = self.eventual().scan_keys(&scan_request, keys.clone()).await;
-                let done = done.map_err(convert_error)?;
+                let mut done = done.map_err(convert_error)?;
+                done.fallback = done.fallback.or(fallback);
                 receipts.push(self.eventual_page_receipt(scan, range, &done));
                 keys.retain(|key| done.resume.as_ref().is_some_and(|next| key >= next));
                 states.extend(done.rows);

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use quorate_eventual::Fallback;
 use quorate_proto::v1;
 use quorate_raft::Group;
 use quorate_types::{NodeId, Revision};
@@ -105,6 +106,12 @@ pub fn merge(mut merged: v1::Receipt, other: v1::Receipt) -> v1::Receipt {
     merged.replaced_unseen = merged.replaced_unseen.saturating_add(other.replaced_unseen);
     if other.rung > merged.rung {
         (merged.level, merged.rung, merged.failed) = (other.level, other.rung, other.failed);
+    }
+    // A fallback from the leader loses the fewest guarantees.
+    if merged.fallback.is_empty()
+        || !["", Fallback::Leader.as_str()].contains(&other.fallback.as_str())
+    {
+        merged.fallback = other.fallback;
     }
     if merged.session_missing.is_empty() {
         merged.session_missing = other.session_missing;

@@ -7,11 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::v1;
 use quorate_types::limits::{
-    BATCH_OPERATIONS_MAX, CLOCK_OFFSET_MAX, MESSAGE_MAX_BYTES, SCAN_BYTES_MAX, SCAN_ROWS_MAX,
-    TTL_MAX, TXN_OPERATIONS_MAX,
+    BATCH_OPERATIONS_MAX, MESSAGE_MAX_BYTES, SCAN_BYTES_MAX, SCAN_ROWS_MAX, TTL_MAX,
+    TXN_OPERATIONS_MAX,
 };
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{ClientId, KeyspaceOptions, Reason, RequestId, Timestamp, format_duration};
+use quorate_types::{KeyspaceOptions, Reason, format_duration};
 
 use crate::request::errors::GatewayError;
 
@@ -113,12 +113,8 @@ pub(crate) fn put_ttl(
     ttl(field, ttl_ms, options)
 }
 
-/// Validates the client's request ID; `None` if it sent none.
-pub fn request_id(
-    id: Option<&v1::RequestId>,
-    now: Timestamp,
-) -> Result<Option<(RequestId, Timestamp)>, GatewayError> {
-    let Some(id) = id else { return Ok(None) };
+/// Validates the client's request ID.
+pub fn request_id(id: &v1::RequestId) -> Result<(), GatewayError> {
     let invalid =
         |field, problem: &str| field_error(field, Reason::FieldInvalid, problem.to_owned());
     if id.client == 0 {
@@ -136,22 +132,7 @@ pub fn request_id(
             "specify the time of the first attempt, in microseconds",
         )?;
     }
-    // A future timestamp would bypass the floor below which forgotten writes are rejected.
-    let latest = now
-        .saturating_add(CLOCK_OFFSET_MAX)
-        .saturating_add(CLOCK_OFFSET_MAX);
-    if id.first_tried > latest.0 {
-        let problem = format!(
-            "{} is in the future; the current time is {now}",
-            id.first_tried
-        );
-        field_error("request_id.first_tried", Reason::ClockOffset, problem)?;
-    }
-    let request_id = RequestId {
-        client: ClientId(id.client),
-        sequence: id.sequence,
-    };
-    Ok(Some((request_id, Timestamp(id.first_tried))))
+    Ok(())
 }
 
 /// Validates the row and byte limits of a page. Zero selects the server's limit.
@@ -375,24 +356,19 @@ mod tests {
 
     #[test]
     fn request_ids() {
-        let now = Timestamp::from_millis(1000);
         let id = |client, sequence, first_tried| {
-            request_id(
-                Some(&v1::RequestId {
-                    client,
-                    sequence,
-                    first_tried,
-                }),
-                now,
-            )
+            request_id(&v1::RequestId {
+                client,
+                sequence,
+                first_tried,
+                retry_age_us: None,
+            })
         };
-        assert!(request_id(None, now).unwrap().is_none());
-        assert!(id(1, 1, 1).unwrap().is_some());
+        id(1, 1, 1).unwrap();
         for (result, field) in [
             (id(0, 1, 1), "request_id.client"),
             (id(1, 0, 1), "request_id.sequence"),
             (id(1, 1, 0), "request_id.first_tried"),
-            (id(1, 1, u64::MAX), "request_id.first_tried"),
         ] {
             assert!(result.unwrap_err().to_string().starts_with(field));
         }

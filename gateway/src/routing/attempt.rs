@@ -103,7 +103,10 @@ impl Prefer {
     pub(crate) fn for_level(level: ReadLevel) -> Prefer {
         match level {
             ReadLevel::Linearizable | ReadLevel::Session => Prefer::Local,
-            ReadLevel::Bounded(_) | ReadLevel::Stale | ReadLevel::Eventual(_) => Prefer::AnyReplica,
+            ReadLevel::Bounded(_)
+            | ReadLevel::Stale
+            | ReadLevel::Eventual(_)
+            | ReadLevel::StrictEventual(_) => Prefer::AnyReplica,
         }
     }
 }

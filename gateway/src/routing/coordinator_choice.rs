@@ -56,8 +56,9 @@ impl Gateway {
         let (node, local_id) = (self.node(), self.node_id());
         let is_replica = range.replicas.contains(&local_id);
         let size = quorum.size(range.replicas.len());
-        // A new replica that is cut off from another one cannot be filled, and does not count until it is.
-        let is_unfilled = self.has_relayed_replica(range) && !self.eventual().is_filled(range.id)
+        // A new replica lacks earlier writes until it is filled, which a partial partition can prevent.
+        let may_be_new = !range.has_no_pending_move() || self.has_relayed_replica(range);
+        let is_unfilled = may_be_new && !self.eventual().is_filled(range.id)
             || !range.lineage.ancestors.is_empty() && self.eventual().is_copying(range.id);
         let is_suitable = is_replica && !is_unfilled && !node.is_disk_slow(local_id);
         if is_suitable && (size == 1 || range.replicas.iter().all(|it| node.is_healthy(*it))) {

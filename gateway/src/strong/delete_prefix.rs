@@ -216,6 +216,7 @@ fn delete_response(committed: CommittedWrite<'_>) -> Result<v1::DeleteResponse, 
         }
         ApplyOutcome::Compared { .. }
         | ApplyOutcome::Transacted { .. }
+        | ApplyOutcome::Updated { .. }
         | ApplyOutcome::Renewed(_)
         | ApplyOutcome::Etcd(_)
         | ApplyOutcome::Refused(_)

@@ -92,6 +92,7 @@ impl Gateway {
             }
             ApplyOutcome::Written { .. }
             | ApplyOutcome::Transacted { .. }
+            | ApplyOutcome::Updated { .. }
             | ApplyOutcome::Renewed(_)
             | ApplyOutcome::Etcd(_)
             | ApplyOutcome::Refused(_)
@@ -136,6 +137,7 @@ impl Gateway {
                     return Err(GatewayError::LeaseNotFound { ids: vec![id] });
                 }
                 ApplyOutcome::Transacted { .. }
+                | ApplyOutcome::Updated { .. }
                 | ApplyOutcome::Renewed(_)
                 | ApplyOutcome::Etcd(_)
                 | ApplyOutcome::Refused(_)

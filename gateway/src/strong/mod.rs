@@ -17,4 +17,5 @@ pub(crate) mod session;
 pub(crate) mod surplus;
 pub(crate) mod txn;
 pub(crate) mod unique;
+mod update;
 pub(crate) mod write;

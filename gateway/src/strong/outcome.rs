@@ -146,8 +146,10 @@ impl Gateway {
                 | ApplyRefusal::Duplicate(_)
                 | ApplyRefusal::LeaseFull
                 | ApplyRefusal::TooManyLeases
+                | ApplyRefusal::InvalidUpdate(_)
                 | ApplyRefusal::Ended,
             )
+            | ApplyOutcome::Updated { .. }
             | ApplyOutcome::Renewed(_)
             | ApplyOutcome::Etcd(_)
             | ApplyOutcome::Nothing

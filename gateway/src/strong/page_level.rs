@@ -40,7 +40,12 @@ impl EarlierPages {
     /// The rung for the token of a page that is read at `level`.
     pub(crate) fn next_rung(self, plan: &ReadPlan, level: ReadLevel) -> u16 {
         let failed = plan.rungs().take_while(|rung| rung.level != level);
-        let failed = failed.filter(|rung| !matches!(rung.level, ReadLevel::Eventual(_)));
+        let failed = failed.filter(|rung| {
+            !matches!(
+                rung.level,
+                ReadLevel::Eventual(_) | ReadLevel::StrictEventual(_)
+            )
+        });
         u16::try_from(failed.count())
             .unwrap_or(u16::MAX)
             .max(self.rung)

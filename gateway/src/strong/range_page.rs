@@ -120,7 +120,7 @@ impl Scan<'_> {
     pub(crate) fn copies(&self) -> Option<Copies> {
         let has_log = self.keyspace.options.mode != Mode::Eventual;
         match self.level {
-            ReadLevel::Eventual(copies) => Some(copies),
+            ReadLevel::Eventual(copies) | ReadLevel::StrictEventual(copies) => Some(copies),
             ReadLevel::Session => (!has_log).then_some(Copies::One),
             ReadLevel::Linearizable | ReadLevel::Bounded(_) | ReadLevel::Stale => None,
         }

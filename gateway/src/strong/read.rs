@@ -65,7 +65,7 @@ impl ReadParams<'_> {
             !dots.is_empty() && !group.as_deref().is_some_and(has_committed_all)
         };
         match level {
-            ReadLevel::Eventual(copies) => Some(copies),
+            ReadLevel::Eventual(copies) | ReadLevel::StrictEventual(copies) => Some(copies),
             ReadLevel::Session => match self.mode {
                 Mode::Eventual => Some(Copies::One),
                 Mode::Mixed => has_uncommitted().then_some(Copies::One),

@@ -80,7 +80,7 @@ impl Gateway {
                 Ok(self.newest_snapshot(group, timing.confirmed()))
             }
             // This is rejected before routing, but a peer of another version may still send it.
-            ReadRequirement::Level(ReadLevel::Eventual(_), _) => {
+            ReadRequirement::Level(ReadLevel::Eventual(_) | ReadLevel::StrictEventual(_), _) => {
                 let mode = quorate_types::Mode::Mixed;
                 Err(AttemptError::Rejected(
                     GatewayError::unsupported_in_eventual_store("an eventual read", mode),

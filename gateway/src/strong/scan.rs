@@ -298,7 +298,10 @@ impl Gateway {
                 Ok(Some(at))
             }
             _ if revisions.iter().all(|revision| *revision == oldest) => Ok(Some(oldest)),
-            ReadLevel::Session | ReadLevel::Stale | ReadLevel::Eventual(_) => Ok(self
+            ReadLevel::Session
+            | ReadLevel::Stale
+            | ReadLevel::Eventual(_)
+            | ReadLevel::StrictEventual(_) => Ok(self
                 .readable_revision(scan, ranges, oldest, newest.max(oldest))
                 .await),
         }

@@ -99,14 +99,11 @@ pub(crate) fn check_put_allowed(key: &[u8], options: &KeyspaceOptions) -> Result
 impl Gateway {
     /// The client's request ID, or a new one if it sent none.
     pub fn resolve_write_id(&self, id: Option<&v1::RequestId>) -> Result<WriteId, GatewayError> {
-        Ok(match validate::request_id(id, self.node().now())? {
-            Some((id, first_tried)) => WriteId {
-                id,
-                first_tried,
-                is_generated: false,
-            },
-            None => self.request_ids().next(self.node().clock()),
-        })
+        let Some(id) = id else {
+            return Ok(self.request_ids().next(self.node().clock()));
+        };
+        validate::request_id(id)?;
+        Ok(WriteId::from_wire(id, self.node().now()))
     }
 
     /// Validates the level of a write, and shortens its deadline to the level's budget.
@@ -124,7 +121,7 @@ impl Gateway {
         })
     }
 
-    fn prepare_write<'a>(
+    pub(super) fn prepare_write<'a>(
         &self,
         keyspace: &'a KeyspaceView,
         key: &[u8],
@@ -244,6 +241,7 @@ impl Gateway {
                     "range {range} has reached the limit of {LEASES_MAX} leases; attach several keys to one lease"
                 ),
             },
+            ApplyRefusal::InvalidUpdate(error) => EventualError::Write((**error).clone()).into(),
             ApplyRefusal::RequestIdReused => GatewayError::RequestIdReused,
             ApplyRefusal::Duplicate(message) => GatewayError::AlreadyInUse(message.clone()),
             ApplyRefusal::BelowWindow
@@ -567,6 +565,7 @@ fn replaced_unseen(proposed: &CommittedProposal) -> u32 {
         ApplyOutcome::Deduplicated { deleted, .. } => *deleted,
         ApplyOutcome::Compared { .. }
         | ApplyOutcome::Transacted { .. }
+        | ApplyOutcome::Updated { .. }
         | ApplyOutcome::Renewed(_)
         | ApplyOutcome::Etcd(_)
         | ApplyOutcome::Refused(_)
@@ -619,6 +618,7 @@ fn deleted(
         }
         ApplyOutcome::Deduplicated { deleted, .. } => *deleted,
         ApplyOutcome::Transacted { .. }
+        | ApplyOutcome::Updated { .. }
         | ApplyOutcome::Renewed(_)
         | ApplyOutcome::Etcd(_)
         | ApplyOutcome::Refused(_)
@@ -657,6 +657,7 @@ fn compare_and_set_response(
         ),
         ApplyOutcome::Written { .. }
         | ApplyOutcome::Transacted { .. }
+        | ApplyOutcome::Updated { .. }
         | ApplyOutcome::Renewed(_)
         | ApplyOutcome::Etcd(_)
         | ApplyOutcome::Refused(_)

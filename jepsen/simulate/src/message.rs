@@ -235,6 +235,13 @@ impl Names {
                     ..description
                 }
             }
+            Operation::Update(update) => {
+                let description = self.deltas(&update.key, &update.deltas);
+                Description {
+                    text: format!("update {}", description.text),
+                    ..description
+                }
+            }
             Operation::Ceiling(_) => Description::new("revision ceiling"),
             Operation::CollectBelow(_) => Description::new("collect old versions"),
             Operation::CloseRequest(_) => Description::new("close request ID"),
@@ -419,6 +426,7 @@ impl Names {
             Asks::Page(_) => Description::new("fetch page"),
             Asks::RepairNow(_) => Description::new("repair now"),
             Asks::StartsAsked(_) => Description::new("query incarnations"),
+            Asks::Ladder(_) => Description::new("commit the attempt of a ladder"),
             Asks::SplitStatus(_) => Description::new("query split status"),
         }
     }
@@ -579,6 +587,7 @@ mod tests {
             key: encoded("key-2"),
             deltas: vec![delta.encode()],
             holders_wanted: 2,
+            ..Default::default()
         };
         let stores = wire::Stores {
             stores: vec![store],

@@ -549,6 +549,7 @@ impl StoryCluster {
         let fetch = wire::Fetch {
             key: key.clone(),
             wanted: Dots::new().to_bytes(),
+            ..Default::default()
         };
         let request = wire::EventualRequest {
             request: Some(Asks::Fetch(fetch)),

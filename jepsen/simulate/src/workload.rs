@@ -396,6 +396,7 @@ impl Client {
             client: FIRST_CLIENT + self.number,
             sequence: self.sequence,
             first_tried: self.world.clock(at).now().0,
+            retry_age_us: None,
         }
     }
 

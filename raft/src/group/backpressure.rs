@@ -214,6 +214,7 @@ pub(crate) fn is_throttled(operation: Option<&Operation>) -> bool {
             | Operation::DeleteInterval(_)
             | Operation::Absorb(_)
             | Operation::Tentative(_)
+            | Operation::Update(_)
             | Operation::Etcd(_)
             | Operation::Load(_)
             | Operation::Prepare(_)

@@ -8,9 +8,10 @@ use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::replica_ids::generation_of;
 use quorate_storage::engine::{EngineError, ScanRequest, Version};
 use quorate_types::Revision;
-use quorate_types::causal::{Dots, KeyState};
+use quorate_types::causal::{Actor, Dots, KeyState};
 
 use crate::group::Group;
+use crate::machine::{Applied, ApplyOutcome, live_values};
 
 /// The committed state of one key.
 #[derive(Clone, Debug, PartialEq)]
@@ -33,6 +34,22 @@ impl Group {
         let state = machine.key_state(key, table.get(key)?)?;
         let index = table.applied().map_or(0, |position| position.index);
         Ok(CommittedView { state, index })
+    }
+
+    /// Returns a key's state right after a committed update. For a retry it is read from the history, and is
+    /// `None` if that version cannot be read any more.
+    pub fn state_after(&self, key: &[u8], applied: Applied) -> Option<KeyState> {
+        let (table, revision) = (&self.shared.table, applied.revision.0);
+        let live = if let ApplyOutcome::Updated { live, .. } = applied.outcome {
+            live
+        } else {
+            let version = match table.get(key).ok()? {
+                Some(current) if current.revision <= revision => Some(current),
+                Some(_) | None => table.get_at(key, revision).ok()?,
+            };
+            live_values(key, version).ok()?
+        };
+        Some(KeyState::new(live, Dots::up_to(Actor::LOG, revision)))
     }
 
     /// Whether this replica has applied the entry that added it to the group, and with it everything that an

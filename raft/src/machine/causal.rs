@@ -1,5 +1,5 @@
-//! Applies eventual store writes that go through a range's log: absorbed writes, and the strong attempts of
-//! ladders. `quorate_types::causal::CommittedState` has the CRDT merge logic; this module connects it to the
+//! Applies eventual store writes that go through a range's log: absorbed states, and the deltas of quorum
+//! writes. `quorate_types::causal::CommittedState` has the CRDT merge logic; this module connects it to the
 //! range's table.
 
 use std::collections::HashSet;
@@ -79,8 +79,8 @@ pub fn live_values(key: &[u8], version: Option<Version>) -> Result<Vec<(Dot, Val
     live.map_err(|_| EngineError::corrupt(key, "invalid dots of live values"))
 }
 
-/// The index of the strong write among the live values. There is at most one, since it replaces all committed
-/// values. If the key has a lease, this is the put that attached it.
+/// The index of the strong write among the values of a plain key. There is at most one, since it replaces
+/// all committed values. If the key has a lease, this is the put that attached it.
 fn strong_write(live: &[(Dot, Value)]) -> Option<usize> {
     live.iter().position(|(dot, _)| dot.actor == Actor::LOG)
 }

@@ -23,6 +23,7 @@ mod store;
 mod successors;
 pub mod transactions;
 mod unique;
+mod update;
 
 use bytes::Bytes;
 use prost::Message;

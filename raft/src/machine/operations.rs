@@ -27,6 +27,7 @@ pub(super) fn partial_write_span(operation: &Operation) -> Option<KeyInterval> {
         Operation::Put(_)
         | Operation::Delete(_)
         | Operation::Conditional(_)
+        | Operation::Update(_)
         | Operation::Batch(_) => {
             bounding_interval(claims(operation).into_iter().map(|(key, _)| key))
         }
@@ -37,7 +38,7 @@ pub(super) fn partial_write_span(operation: &Operation) -> Option<KeyInterval> {
 impl Machine {
     pub(super) fn apply_operation(
         &mut self,
-        revision: Revision,
+        mut revision: Revision,
         operation: Operation,
         results: Results,
         store: &mut dyn Store,
@@ -175,6 +176,11 @@ impl Machine {
             }
             Operation::Absorb(absorb) => self.absorb(revision, absorb, store)?,
             Operation::Tentative(tentative) => self.tentative(revision, tentative, store)?,
+            Operation::Update(update) => {
+                let outcome = self.update(revision, *update, results, store)?;
+                revision = self.last_revision;
+                outcome
+            }
             Operation::LeaseGrant(grant) => self.grant(revision, grant),
             Operation::LeaseRenew(renew) => self.renew(revision, renew),
             Operation::LeaseRevoke(revoke) => self.revoke(revision, &revoke, store)?,

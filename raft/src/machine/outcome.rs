@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use quorate_storage::engine::Version;
 use quorate_types::Revision;
+use quorate_types::causal::{Dot, Value, WriteError};
 
 use super::dedup::DedupRecord;
 use super::etcd::EtcdOutcome;
@@ -41,6 +42,15 @@ pub enum ApplyOutcome {
         succeeded: bool,
         /// The results of the branch that ran. Empty if the response is replayed.
         results: Vec<TxnResult>,
+    },
+    /// An update of a counter, set or map, or the attempt of a ladder.
+    Updated {
+        /// False if a ladder's attempt had only the effect of an eventual write.
+        is_linearizable: bool,
+        /// Whether the key existed and is gone.
+        has_deleted_key: bool,
+        /// The key's live values afterwards.
+        live: Vec<(Dot, Value)>,
     },
     /// A result from the deduplication window. The caller knows which kind of write it was.
     Deduplicated {
@@ -90,6 +100,8 @@ pub enum ApplyRefusal {
     /// Another key has one of its terms in a unique index, as the message describes. The request ID is
     /// closed.
     Duplicate(String),
+    /// An update exceeds a limit, or does not match the conflict policy. The request ID is closed.
+    InvalidUpdate(Box<WriteError>),
 }
 
 /// A quota that a write would exceed.
@@ -172,6 +184,11 @@ impl Applied {
             ApplyOutcome::Written { deleted, unseen } => (true, *deleted.max(unseen)),
             ApplyOutcome::Compared { succeeded, .. } => (*succeeded, 0),
             ApplyOutcome::Transacted { succeeded, .. } => (*succeeded, 0),
+            ApplyOutcome::Updated {
+                is_linearizable,
+                has_deleted_key,
+                ..
+            } => (*is_linearizable, u64::from(*has_deleted_key)),
             ApplyOutcome::Deduplicated {
                 succeeded, deleted, ..
             } => (*succeeded, *deleted),

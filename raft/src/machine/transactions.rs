@@ -359,6 +359,7 @@ pub fn claims(operation: &Operation) -> Vec<(&Bytes, bool)> {
         Operation::Decide(decide) => part_claims(decide.part.as_ref()),
         Operation::Absorb(absorb) => absorb.items.iter().map(|item| (&item.key, true)).collect(),
         Operation::Tentative(tentative) => vec![(&tentative.key, true)],
+        Operation::Update(update) => vec![(&update.key, true)],
         _ => Vec::new(),
     }
 }

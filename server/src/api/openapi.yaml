@@ -31,6 +31,7 @@ paths:
             Quorate-Revision: {schema: {type: integer, format: int64}, description: The revision that was written or read.}
             Quorate-Staleness-Ms: {schema: {type: integer}, description: An upper bound on the age of the data.}
             Quorate-Tentative: {schema: {type: boolean}, description: Some values are not committed yet.}
+            Quorate-Fallback: {schema: {type: string}, description: Why an eventual request may have missed a write.}
             Quorate-Partial: {schema: {type: boolean}, description: No primary took part in the read.}
             Quorate-Siblings: {schema: {type: integer}, description: The number of other concurrent values.}
             Quorate-Deleted: {schema: {type: integer}, description: The number of keys that a delete removed.}

@@ -57,6 +57,9 @@ pub(super) fn receipt_headers(receipt: Option<&v1::Receipt>) -> HeaderMap {
     if let Some(staleness_ms) = receipt.staleness_ms {
         set("quorate-staleness-ms", staleness_ms.to_string());
     }
+    if !receipt.fallback.is_empty() {
+        set("quorate-fallback", receipt.fallback.clone());
+    }
     if receipt.tentative {
         set("quorate-tentative", true.to_string());
     }

@@ -382,6 +382,7 @@ async fn read_key(
         range,
         key,
         copies: Copies::Quorum,
+        strict: false,
         wanted: SessionRequirement::default(),
         deadline,
     });
@@ -424,6 +425,7 @@ async fn apply_change(
             seen: Some(seen),
             session: SessionDots::default(),
             sent_at: None,
+            is_retry: false,
             expiry: value
                 .filter(|item| item.expiry > 0)
                 .map(|item| Timestamp(item.expiry)),

@@ -174,8 +174,9 @@ mod tests {
         args("stale").read().unwrap();
         assert_eq!(args("stale").write().unwrap_err().exit().code(), 2);
         args("eventual:quorum,strict").write().unwrap();
+        args("eventual:quorum,strict").read().unwrap();
         assert_eq!(
-            args("eventual:quorum,strict")
+            args("eventual:quorum,memory")
                 .read()
                 .unwrap_err()
                 .exit()

@@ -181,6 +181,9 @@ pub fn receipt(receipt: &Receipt) -> Value {
     if receipt.by_lease {
         value["by_lease"] = json!(true);
     }
+    if !receipt.fallback.is_empty() {
+        value["fallback"] = json!(receipt.fallback);
+    }
     value
 }
 
@@ -231,6 +234,9 @@ pub fn receipt_line(receipt: &Receipt) -> String {
     if let Some(after) = receipt.visible_after {
         let after = after.as_secs_f64() * 1e3;
         line.push_str(&format!(", writes visible after {after:.1} ms (estimate)"));
+    }
+    if !receipt.fallback.is_empty() {
+        line.push_str(&format!(", fallback: {}", receipt.fallback));
     }
     if !receipt.session_missing.is_empty() {
         line.push_str(&format!(
@@ -340,6 +346,7 @@ mod tests {
             region: String::new(),
             distance: Duration::ZERO,
             by_lease: false,
+            fallback: String::new(),
             tentative: false,
             siblings: 0,
             replaced_unseen: 0,

@@ -216,6 +216,7 @@ fn txn_response(
         | ApplyOutcome::Deduplicated { succeeded, .. } => *succeeded,
         ApplyOutcome::Written { .. }
         | ApplyOutcome::Compared { .. }
+        | ApplyOutcome::Updated { .. }
         | ApplyOutcome::Renewed(_)
         | ApplyOutcome::Etcd(_)
         | ApplyOutcome::Refused(_)

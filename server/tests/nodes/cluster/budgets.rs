@@ -97,6 +97,7 @@ fn a_retry_is_answered_within_the_budget_and_writes_nothing() {
                 client: 7,
                 sequence: 1,
                 first_tried: world.nodes[0].now().0,
+                retry_age_us: None,
             }),
             ..transaction(and_put(gets(0, 100), "first"))
         });

@@ -250,6 +250,7 @@ fn a_write_with_a_request_id_is_applied_once_and_has_an_outcome() {
                 client: 77,
                 sequence,
                 first_tried,
+                retry_age_us: None,
             });
             let Request::Put(put) = put("default", "k", value) else {
                 unreachable!()

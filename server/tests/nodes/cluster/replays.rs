@@ -48,6 +48,7 @@ fn batch_with_id(
             client: 7,
             sequence,
             first_tried: world.nodes[0].now().0,
+            retry_age_us: None,
         }),
         ..v1::BatchRequest::default()
     }

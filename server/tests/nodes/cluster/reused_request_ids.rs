@@ -24,6 +24,7 @@ fn id(world: &TestCluster, sequence: u64) -> v1::RequestId {
         client: 7,
         sequence,
         first_tried: world.nodes[0].now().0,
+        retry_age_us: None,
     }
 }
 

@@ -249,6 +249,7 @@ pub fn put_with_id(key: &str, sequence: u64) -> Request {
             client: 99,
             sequence,
             first_tried: 1_700_000_000_000_000,
+            retry_age_us: None,
         }),
         ..request
     })

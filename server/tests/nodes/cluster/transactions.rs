@@ -153,6 +153,7 @@ fn a_retried_transaction_applies_once_with_the_same_results() {
                 client: 77,
                 sequence: 5,
                 first_tried: world.nodes[0].clock().0,
+                retry_age_us: None,
             }),
             ..Default::default()
         };

@@ -29,6 +29,7 @@ pub fn request_id(world: &TestCluster, client: u64, sequence: u64) -> v1::Reques
         client,
         sequence,
         first_tried: world.clock(0).now().0,
+        retry_age_us: None,
     }
 }
 

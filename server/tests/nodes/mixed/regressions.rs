@@ -116,6 +116,7 @@ fn a_put_with_a_request_id_has_one_dot_after_coordinator_loss() {
                     client: 7,
                     sequence: 1,
                     first_tried: world.clock(outside).now().0,
+                    retry_age_us: None,
                 }),
                 ..WriteContext::empty()
             };

@@ -200,6 +200,7 @@ fn a_strong_put_counts_what_its_client_had_not_seen() {
                 client: 7,
                 sequence: 1,
                 first_tried: world.clock(0).now().0,
+                retry_age_us: None,
             }),
             ..WriteContext::from_read(&result)
         };

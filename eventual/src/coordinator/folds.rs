@@ -1,0 +1,92 @@
+//! Decides which of its own amounts a coordinator folds into an increment.
+//!
+//! A fold must be on the coordinator's disk before it is replicated, so it is put off while that disk is slow.
+//! The amount of a ladder is not folded until the log knows its dot: the log may have added it to its own sum,
+//! and the fold would count it again.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use quorate_types::causal::{Actor, Dots, KeyState};
+use tracing_mutex::parkinglot::Mutex;
+
+use crate::node::Inner;
+
+/// On a slow disk, an increment folds once its key has this many values of the coordinator.
+const UNFOLDED_MAX: usize = 1_024;
+
+/// The reasons not to fold. They need not survive a restart, because an incarnation folds only its own amounts.
+#[derive(Default)]
+pub(crate) struct Folds {
+    is_disk_slow: AtomicBool,
+    /// By key, the amounts of ladders that the local replica of the log does not know yet.
+    undecided: Mutex<BTreeMap<Bytes, Dots>>,
+}
+
+impl Folds {
+    /// Records whether the last sync that a write waited for was slow.
+    pub(super) fn set_disk_slow(&self, is_slow: bool) {
+        self.is_disk_slow.store(is_slow, Ordering::Relaxed);
+    }
+
+    /// Whether an increment should leave all amounts of `actor` in place.
+    pub(super) fn is_put_off(&self, view: &KeyState, actor: Actor) -> bool {
+        self.is_disk_slow.load(Ordering::Relaxed)
+            && view.live().filter(|(dot, _)| dot.actor == actor).count() < UNFOLDED_MAX
+    }
+
+    /// Records the amounts of a ladder, before they can become visible.
+    pub(super) fn add_undecided(&self, key: &[u8], amounts: &Dots) {
+        self.undecided
+            .lock()
+            .entry(Bytes::copy_from_slice(key))
+            .or_default()
+            .union(amounts);
+    }
+
+    /// The view without the amounts that must not be folded. Call it under the replica's lock.
+    pub(super) fn without_undecided<'a>(
+        &self,
+        key: &[u8],
+        view: Cow<'a, KeyState>,
+    ) -> Cow<'a, KeyState> {
+        let undecided = self.undecided.lock();
+        let Some(hidden) = undecided.get(key) else {
+            return view;
+        };
+        let live = view.live().filter(|(dot, _)| !hidden.contains(*dot));
+        Cow::Owned(KeyState::new(live.cloned(), view.context().without(hidden)))
+    }
+}
+
+impl Inner {
+    /// Forgets the undecided amounts that the log knows by now.
+    pub(crate) fn forget_decided_amounts(&self) {
+        let keys: Vec<Bytes> = self.folds.undecided.lock().keys().cloned().collect();
+        for key in keys {
+            let Some(range) = self.placements.range_of(&key) else {
+                self.folds.undecided.lock().remove(&key);
+                continue;
+            };
+            let Ok(Some((committed, _))) = self.committed_state.committed(range, &key) else {
+                continue;
+            };
+            let Ok(replica) = self.replica(range) else {
+                continue;
+            };
+            // Under the replica's lock, so that no write is being planned from an older committed state.
+            replica.with_hints(|_| {
+                let mut undecided = self.folds.undecided.lock();
+                let left = undecided
+                    .remove(&key)
+                    .unwrap_or_default()
+                    .without(committed.context());
+                if !left.is_empty() {
+                    undecided.insert(key, left);
+                }
+            });
+        }
+    }
+}

@@ -1,0 +1,397 @@
+//! Plans a write and stores it at its coordinator. A retry reuses the deltas of its earlier attempt.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use quorate_proto::internal::Store;
+use quorate_types::causal::{
+    Actor, Context, Delta, Dot, Dots, KeyState, Limits, Part, PlannedDelta, Update, WriteContext,
+    WriteError, WriteSource, missing_concurrent_deltas, plan,
+};
+use quorate_types::planted::{Bug, is_planted};
+
+use super::WriteRequest;
+use super::dedup::{AppliedRecord, DedupLookup};
+use super::late_writes::written_since;
+use super::overlap::Fallback;
+use super::removal::Removal;
+use crate::dependencies::RangePlacement;
+use crate::error::EventualError;
+use crate::mixed::ladder::Hold;
+use crate::node::Inner;
+use crate::replica::log_entry::Step;
+use crate::replica::{PendingFlush, Replica, SyncHandle, WriteMetadata};
+
+/// One attempt of a write at its coordinator.
+pub(crate) struct LocalWriter<'a> {
+    pub(crate) inner: &'a Inner,
+    pub(crate) request: &'a WriteRequest,
+    pub(crate) placement: &'a RangePlacement,
+    pub(crate) replica: &'a Replica,
+    /// The key's state on other replicas.
+    pub(crate) known: &'a KeyState,
+    pub(crate) is_primary: bool,
+    pub(crate) required_copies: u8,
+    /// Why `known` may be incomplete.
+    pub(crate) fallback: Option<Fallback>,
+}
+
+/// A write that its coordinator has stored.
+pub(crate) struct AppliedWrite {
+    pub(crate) record: AppliedRecord,
+    /// The dots of all its deltas.
+    pub(crate) dots: Dots,
+    /// The key's state after the write.
+    pub(crate) state: KeyState,
+    /// Whether it is in a primary's view. Otherwise it is a hint.
+    pub(crate) is_in_view: bool,
+    /// Whether an earlier attempt had applied it.
+    pub(crate) replayed: bool,
+    /// Whether its deltas were emptied, and only fill the gap of their dots.
+    pub(crate) is_discarded: bool,
+}
+
+/// The progress of a stored write to the coordinator's disk; see `LocalWrite`.
+pub(crate) struct Durability {
+    pub(super) folds: bool,
+    pub(super) flush: PendingFlush,
+    pub(super) synced: SyncHandle,
+}
+
+/// The result of storing a write.
+pub(crate) type Stored = Result<(AppliedWrite, Durability), EventualError>;
+
+impl LocalWriter<'_> {
+    /// Stores the write. With `hold`, it is stored as a hint that is not delivered yet.
+    pub(crate) fn store(&self, hold: Option<&mut Hold<'_>>) -> Stored {
+        let (inner, request) = (self.inner, self.request);
+        if let Update::Assigned(deltas) = &request.update {
+            let deltas = deltas.iter().map(Delta::encode).collect();
+            return self.store_again(
+                record_of(Store {
+                    deltas,
+                    ..Store::default()
+                })?,
+                None,
+            );
+        }
+        let Some((id, first_tried)) = request.request_id else {
+            return self.store_new(hold);
+        };
+        let (range, lookup) = {
+            let mut dedup = inner.dedup.lock();
+            let range = dedup.range_of(request.range, &self.placement.ancestors, id);
+            (range, dedup.begin(range, id, request.digest))
+        };
+        let reuses_dots = !is_planted(Bug::NewDotOnRetry);
+        match lookup {
+            DedupLookup::Applied(earlier) if reuses_dots => return self.store_again(earlier, hold),
+            DedupLookup::InFlight => return Err(EventualError::RetryUnknown),
+            DedupLookup::Reused => return Err(EventualError::RequestIdReused),
+            DedupLookup::New | DedupLookup::Applied(_) => {}
+        }
+        let identity = request.identity(self.placement).filter(|_| reuses_dots);
+        let elsewhere = identity.and_then(|it| {
+            inner
+                .peer_writes
+                .find(request.range, self.placement, &request.key, it)
+        });
+        let is_in_window =
+            || first_tried >= inner.started && inner.dedup.lock().is_in_window(first_tried);
+        let stored = match elsewhere {
+            Some(earlier) => record_of(earlier).and_then(|record| self.store_again(record, hold)),
+            None if request.update.is_repeatable() || is_in_window() => self.store_new(hold),
+            None => Err(EventualError::RetryUnknown),
+        };
+        let record = stored
+            .as_ref()
+            .ok()
+            .map(|(applied, _)| applied.record.clone());
+        inner.dedup.lock().end((range, id), first_tried, record);
+        stored
+    }
+
+    fn store_new(&self, hold: Option<&mut Hold<'_>>) -> Stored {
+        let LocalWriter {
+            inner,
+            request,
+            placement,
+            replica,
+            known,
+            ..
+        } = *self;
+        let is_ladder = hold.is_some();
+        let is_in_view = self.is_primary && !is_ladder;
+        let has_amounts = placement.policy.has_counters() && !request.update.is_repeatable();
+        let may_reach_log = !request.strong.is_empty()
+            || request
+                .rungs
+                .iter()
+                .any(|rung| placement.overlaps_log(rung.copies));
+        let committed = if request.sent_at.is_some() && request.session.is_coarse {
+            self.committed_key()?
+        } else {
+            KeyState::default()
+        };
+        // A primary plans from its view even if it stores a hint. Only a fold needs the replica's lock for that.
+        let own_view = (self.is_primary && is_ladder)
+            .then(|| replica.key_state(&request.key))
+            .transpose()?;
+        let (mut planned_from, mut removal, mut fallback) = (None, None, self.fallback);
+        let plan_deltas = |stored: &KeyState, actor, last| {
+            let mut view = Cow::Borrowed(own_view.as_ref().unwrap_or(stored));
+            if !known.context().is_empty() {
+                view.to_mut().join(known);
+            }
+            if has_amounts {
+                view = inner.folds.without_undecided(&request.key, view);
+            }
+            let later = self.later_values(&view, &committed);
+            if !later.is_empty() && fallback != Some(Fallback::Primaries) {
+                fallback = Some(Fallback::Retry);
+            }
+            let may_fold = has_amounts && !is_ladder && !inner.folds.is_put_off(&view, actor);
+            let planned = planned(request, placement, &view, &later, actor, last, may_fold)?;
+            if let Some(hold) = hold {
+                let dots = (last + 1..)
+                    .map(|counter| Dot::new(actor, counter))
+                    .zip(&planned);
+                hold.add(dots.clone().map(|(dot, _)| dot));
+                if has_amounts {
+                    let amounts =
+                        dots.filter(|(_, it)| it.value.as_ref().is_some_and(Part::is_amount));
+                    inner
+                        .folds
+                        .add_undecided(&request.key, &amounts.map(|(dot, _)| dot).collect());
+                }
+            }
+            removal = (request.update == Update::Delete)
+                .then(|| Removal::classify(placement.policy, &view, &planned, request.timestamp));
+            planned_from =
+                (may_reach_log && placement.policy.is_typed()).then(|| view.into_owned());
+            Ok(planned)
+        };
+        let stamp = WriteMetadata {
+            timestamp: request.timestamp,
+            expiry: request.expiry,
+            author: request.author,
+        };
+        let mut written = if is_in_view {
+            replica.write(&request.key, plan_deltas, stamp)?
+        } else {
+            replica.write_hints(&request.key, self.required_copies, plan_deltas, stamp)?
+        };
+        inner
+            .options
+            .witness
+            .observe(request.range, &request.key, &written.deltas);
+        if !known.context().is_empty() {
+            written.state.join(known);
+        }
+        let prerequisites = match planned_from {
+            Some(view) => self.prerequisites(&view, &written.deltas)?,
+            None => Vec::new(),
+        };
+        let applied = AppliedWrite {
+            record: AppliedRecord {
+                dot: written.dot,
+                deltas: written.deltas,
+                prerequisites,
+                removal,
+                is_ladder,
+                fallback,
+            },
+            dots: written.dots,
+            state: written.state,
+            is_in_view,
+            replayed: false,
+            is_discarded: false,
+        };
+        Ok((
+            applied,
+            Durability {
+                folds: written.folds,
+                flush: written.flush,
+                synced: written.synced,
+            },
+        ))
+    }
+
+    /// Stores deltas that already have dots. Changes nothing if they are present.
+    pub(crate) fn store_again(&self, record: AppliedRecord, hold: Option<&mut Hold<'_>>) -> Stored {
+        let (replica, key) = (self.replica, &self.request.key);
+        let deltas = decode_all(&record.deltas)?;
+        let hold = hold.filter(|_| record.is_ladder);
+        let is_in_view = self.is_primary && hold.is_none();
+        if let Some(hold) = hold {
+            hold.add(deltas.iter().map(|delta| delta.dot));
+        }
+        let (synced, mut state) = if is_in_view {
+            let step = Step::Accept {
+                key: key.clone(),
+                deltas: record.deltas.clone(),
+            };
+            (replica.submit_step(&step)?, replica.key_state(key)?)
+        } else {
+            let synced = replica.store_hints(key, &record.deltas, self.required_copies)?;
+            (synced, replica.fetch_hinted(key)?.unwrap_or_default())
+        };
+        state.join(self.known);
+        // The client has not seen the values that have replaced its own, so its context must not cover them.
+        if let ([delta], Update::Put(_) | Update::Delete) = (&deltas[..], &self.request.update)
+            && !state.is_live(delta.dot)
+        {
+            state = delta.state();
+        }
+        let dots = deltas.iter().map(|delta| delta.dot).collect();
+        let applied = AppliedWrite {
+            record,
+            dots,
+            state,
+            is_in_view,
+            replayed: true,
+            is_discarded: false,
+        };
+        Ok((
+            applied,
+            Durability {
+                folds: false,
+                flush: PendingFlush::default(),
+                synced,
+            },
+        ))
+    }
+
+    /// The message that replicates the write.
+    pub(super) fn to_store(&self, applied: &AppliedWrite) -> Store {
+        let record = &applied.record;
+        Store {
+            key: self.request.key.clone(),
+            deltas: record.deltas.clone(),
+            holders_wanted: u32::from(self.required_copies),
+            identity: self
+                .request
+                .identity(self.placement)
+                .filter(|_| !applied.is_discarded),
+            has_deleted_key: record.removal == Some(Removal::All),
+            is_ladder: record.is_ladder,
+            fallback: record.fallback.map_or("", Fallback::as_str).to_owned(),
+        }
+    }
+
+    /// The values in `view` that the write must keep, because they may follow an earlier attempt of it.
+    fn later_values(&self, view: &KeyState, committed: &KeyState) -> Dots {
+        let request = self.request;
+        let replaces_view =
+            request.seen.is_none() && !matches!(request.update, Update::Increment(_));
+        let Some(sent_at) = request.sent_at.filter(|_| replaces_view) else {
+            return Dots::new();
+        };
+        // An equal value is most likely that attempt itself.
+        let is_equal =
+            |payload: &Bytes| matches!(&request.update, Update::Put(value) if value == payload);
+        let equal = view.live().filter(|(_, value)| is_equal(&value.payload));
+        written_since(sent_at, &request.session.dots, view, committed)
+            .without(&equal.map(|(dot, _)| *dot).collect())
+    }
+
+    /// The committed state of the key. It is empty while the range has no open replica here: failing a
+    /// stored write because its range just ended would cause a duplicate.
+    pub(crate) fn committed_key(&self) -> Result<KeyState, EventualError> {
+        match self
+            .inner
+            .committed_state
+            .committed(self.request.range, &self.request.key)
+        {
+            Err(EventualError::NoRange(_) | EventualError::Filling(_)) => Ok(KeyState::default()),
+            committed => Ok(committed?.unwrap_or_default().0),
+        }
+    }
+
+    /// The values that the log may need before it can apply these deltas, according to the local committed
+    /// state.
+    fn prerequisites(
+        &self,
+        view: &KeyState,
+        deltas: &[Bytes],
+    ) -> Result<Vec<Bytes>, EventualError> {
+        let committed = self.committed_key()?;
+        let missing = missing_concurrent_deltas(
+            self.placement.policy,
+            view,
+            committed.context(),
+            &decode_all(deltas)?,
+        );
+        Ok(missing.iter().map(Delta::encode).collect())
+    }
+}
+
+/// Decodes the deltas of a write.
+pub(crate) fn decode_all(deltas: &[Bytes]) -> Result<Vec<Delta>, EventualError> {
+    deltas
+        .iter()
+        .map(|delta| Ok(Delta::decode(delta)?))
+        .collect()
+}
+
+/// The record of a write that was planned elsewhere.
+fn record_of(store: Store) -> Result<AppliedRecord, EventualError> {
+    let first = store
+        .deltas
+        .first()
+        .ok_or(WriteError::Empty("a replicated write"))?;
+    Ok(AppliedRecord {
+        dot: Delta::decode(first)?.dot,
+        deltas: store.deltas,
+        prerequisites: Vec::new(),
+        removal: store.has_deleted_key.then_some(Removal::All),
+        is_ladder: store.is_ladder,
+        fallback: Fallback::from_name(&store.fallback),
+    })
+}
+
+/// Plans the deltas of a write. Without a causal context, it keeps the values in `later`.
+fn planned(
+    request: &WriteRequest,
+    placement: &RangePlacement,
+    current_state: &KeyState,
+    later: &Dots,
+    actor: Actor,
+    last: u64,
+    may_fold: bool,
+) -> Result<Vec<PlannedDelta>, EventualError> {
+    let limits = Limits::default();
+    let session;
+    // For a coarse session, `current_state` already includes the writes that it has seen.
+    let state_covers_session = request.session.dots.is_empty() || request.session.is_coarse;
+    let seen = match &request.seen {
+        None if state_covers_session && later.is_empty() => WriteContext::Coordinator,
+        // As if the coordinator had caught up with the session.
+        None => {
+            session = {
+                let mut seen = current_state.context().without(later);
+                if !state_covers_session {
+                    Context::refuse_unwritten(&request.session.dots, actor, last)?;
+                    seen.union(&request.session.dots);
+                }
+                seen
+            };
+            WriteContext::Client(&session)
+        }
+        Some(seen) => {
+            Context::refuse_unwritten(seen, actor, last)?;
+            WriteContext::Client(seen)
+        }
+    };
+    let now = request.timestamp;
+    // An increment folds the amounts of its actor, and this one never has any.
+    let actor = if may_fold { actor } else { Actor::MERGE };
+    let source = WriteSource { seen, actor, now };
+    Ok(plan(
+        placement.policy,
+        &limits,
+        current_state,
+        source,
+        &request.update,
+    )?)
+}

@@ -1,0 +1,256 @@
+//! The linearizable rungs of a write ladder.
+//!
+//! The coordinator plans the deltas that an eventual rung would replicate, but keeps them as a hint that it does
+//! not deliver. No reader of a primary can see them, yet their dots survive a crash, a split or a cancelled request.
+//! The log then decides the request ID, and the coordinator publishes the deltas whether or not it got a response.
+//! If the log has already committed the request with other dots, it publishes empty deltas instead.
+//!
+//! Not here: how the log applies an attempt (`quorate_types::causal`), and its expiry (`leader_clocks`).
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use quorate_proto::changes;
+use quorate_proto::internal::{self as wire, Command, LadderOutcome, command::Operation};
+use quorate_types::Revision;
+use quorate_types::causal::{Delta, Dot, Dots, KeyState, Update, WriteError};
+use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
+
+use crate::coordinator::dedup::AppliedRecord;
+use crate::coordinator::local::{AppliedWrite, LocalWriter, Stored, decode_all};
+use crate::coordinator::removal::Removal;
+use crate::error::EventualError;
+use crate::mixed::propose::{ProposeError, StrongOutcome, TOO_LARGE, differs};
+use crate::replica::log_entry::Step;
+
+/// Why a strong rung fails although the log is available.
+const NOT_ORDERED: &str = "an earlier attempt may have been an eventual write";
+
+/// The dots of the hints that must not be delivered yet, each with the number of its holds.
+#[derive(Default)]
+pub(crate) struct HeldHints(Mutex<BTreeMap<Dot, usize>>);
+
+impl HeldHints {
+    /// Removes the dots that are held. Call it after reading them from the replica.
+    pub(crate) fn retain_released(&self, dots: &mut Vec<Dot>) {
+        let held = self.0.lock();
+        dots.retain(|dot| !held.contains_key(dot));
+    }
+}
+
+/// Keeps the hints of one write from being delivered, until it is dropped.
+pub(crate) struct Hold<'a> {
+    held: &'a HeldHints,
+    dots: Vec<Dot>,
+}
+
+impl Hold<'_> {
+    /// Holds these dots. Call it before their hints are stored.
+    pub(crate) fn add(&mut self, dots: impl Iterator<Item = Dot>) {
+        let mut held = self.held.0.lock();
+        for dot in dots {
+            *held.entry(dot).or_default() += 1;
+            self.dots.push(dot);
+        }
+    }
+}
+
+impl Drop for Hold<'_> {
+    fn drop(&mut self) {
+        let mut held = self.held.0.lock();
+        for dot in &self.dots {
+            if let Entry::Occupied(mut holds) = held.entry(*dot) {
+                *holds.get_mut() -= 1;
+                if *holds.get() == 0 {
+                    holds.remove();
+                }
+            }
+        }
+    }
+}
+
+impl LocalWriter<'_> {
+    /// Tries the strong rungs, and stores the write for replication.
+    pub(crate) async fn run_ladder(&self, strong: &mut StrongOutcome) -> Stored {
+        let request = self.request;
+        if let Some(reason) = self.reason_to_skip().await? {
+            strong.fail_rest(request, reason);
+            return self.store(None);
+        }
+        let mut hold = Hold {
+            held: &self.inner.held_hints,
+            dots: Vec::new(),
+        };
+        let (held, held_durability) = match self.store(Some(&mut hold)) {
+            // An eventual increment folds the amounts that failed attempts have left.
+            Err(EventualError::Write(WriteError::Parts { .. })) => {
+                strong.fail_rest(request, TOO_LARGE);
+                return self.store(None);
+            }
+            stored => stored?,
+        };
+        if !held.record.is_ladder {
+            strong.fail_rest(request, NOT_ORDERED);
+            return Ok((held, held_durability));
+        }
+        let outcome = self.try_rungs(&held.record, strong).await?;
+        // Deltas that an earlier attempt may have published must stay as they are.
+        let is_discarded = (outcome.has_other_dots || outcome.is_reused) && !held.replayed;
+        let replayed = held.replayed || outcome.is_replayed;
+        // If the range has ended meanwhile, its successor delivers the hint.
+        let published = self.publish(&held, &hold.dots, is_discarded);
+        let (mut applied, durability) = published.unwrap_or((held, held_durability));
+        (applied.replayed, applied.is_discarded) = (replayed, is_discarded);
+        strong.is_reused = outcome.is_reused && is_discarded;
+        if strong.met_rung.is_some() {
+            self.report_committed(&mut applied, &outcome)?;
+        }
+        Ok((applied, durability))
+    }
+
+    /// Why the log is not asked, if there is a reason.
+    async fn reason_to_skip(&self) -> Result<Option<&'static str>, EventualError> {
+        let (inner, request) = (self.inner, self.request);
+        if !inner.has_majority(self.placement) {
+            return Ok(Some(ProposeError::NoMajority.reason()));
+        }
+        if matches!(request.update, Update::Put(_) | Update::Delete) {
+            return Ok(None);
+        }
+        if !self.is_primary {
+            return Ok(Some("no primary could coordinate the update"));
+        }
+        // The log computes the result, which must include what the session has seen.
+        if let Some(deadline) = request.strong.last()
+            && !request.session.dots.is_empty()
+            && differs(self.known, &self.committed_key()?)
+        {
+            let states = BTreeMap::from([(request.key.clone(), self.known.clone())]);
+            if inner
+                .commit_fence(request.range, states, *deadline)
+                .await
+                .is_err()
+            {
+                return Ok(Some(ProposeError::TimedOut.reason()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Tries each strong rung until its deadline. Returns the default outcome if the log did not respond.
+    async fn try_rungs(
+        &self,
+        record: &AppliedRecord,
+        strong: &mut StrongOutcome,
+    ) -> Result<LadderOutcome, EventualError> {
+        let (inner, request, range) = (self.inner, self.request, self.request.range);
+        if !record.fits_log_entry() {
+            strong.fail_rest(request, TOO_LARGE);
+            return Ok(LadderOutcome::default());
+        }
+        let command = self.command(record);
+        for (index, deadline) in request.strong.iter().copied().enumerate() {
+            let attempt = |to| inner.attempt_at(to, range, &command, deadline);
+            match inner.ask_leader(range, deadline, attempt).await {
+                Ok(outcome) => {
+                    let has_result = !self.placement.policy.is_typed() || !outcome.state.is_empty();
+                    if outcome.revision == 0 {
+                        strong.fail_rest(request, "the log rejected the write");
+                    } else if outcome.is_linearizable && has_result {
+                        strong.met_rung = Some((index, Revision(outcome.revision)));
+                    } else {
+                        strong.fail_rest(request, NOT_ORDERED);
+                    }
+                    return Ok(outcome);
+                }
+                // The caller continues this rung in the successor.
+                Err(_) if inner.placements.place(range).is_none() && Instant::now() < deadline => {
+                    let reason = "the range has ended".to_owned();
+                    return Err(EventualError::NotCommitted { range, reason });
+                }
+                Err(error) => strong.failed.push(error.reason()),
+            }
+        }
+        Ok(LadderOutcome::default())
+    }
+
+    fn command(&self, record: &AppliedRecord) -> Command {
+        let request = self.request;
+        let is_put = matches!(request.update, Update::Put(_));
+        let change = if is_put {
+            Update::Delete
+        } else {
+            request.update.clone()
+        };
+        let update = wire::Update {
+            key: request.key.clone(),
+            conflict: self.placement.policy.to_string(),
+            change: Some(changes::to_wire(change)),
+            ttl: request
+                .expiry
+                .map_or(0, |at| at.0.saturating_sub(request.timestamp.0)),
+            seen: request.seen.as_ref().map(Dots::to_bytes),
+            deltas: record.deltas.clone(),
+            prerequisites: record.prerequisites.clone(),
+            is_retry: request.is_retry,
+        };
+        let mut command = Command {
+            operation: Some(Operation::Update(Box::new(update))),
+            author: request.author.0,
+            digest: request.digest,
+            ..Command::default()
+        };
+        if let Some((id, first_tried)) = request.request_id {
+            (command.client, command.sequence) = (id.client.0, id.sequence);
+            command.first_tried = first_tried.0;
+        }
+        command
+    }
+
+    /// Stores held deltas like those of any eventual write, or empty ones in their place.
+    fn publish(&self, held: &AppliedWrite, dots: &[Dot], is_discarded: bool) -> Stored {
+        let mut record = held.record.clone();
+        let delete_hints = Step::DeleteHints {
+            dots: dots.to_vec(),
+        };
+        if is_discarded {
+            record.deltas = dots.iter().map(|dot| Delta::no_op(*dot).encode()).collect();
+            if let Some((id, _)) = self.request.request_id {
+                self.inner.dedup.lock().remove(self.request.range, id);
+            }
+            self.replica.submit_step(&delete_hints)?;
+        }
+        let published = self.store_again(record, None)?;
+        // The hint of an earlier attempt may have counted as a copy, so hinted handoff deletes it.
+        if self.is_primary && !held.replayed {
+            self.replica.submit_step(&delete_hints)?;
+        }
+        Ok(published)
+    }
+
+    /// Replaces the coordinator's result with the log's.
+    fn report_committed(
+        &self,
+        applied: &mut AppliedWrite,
+        outcome: &LadderOutcome,
+    ) -> Result<(), EventualError> {
+        if self.placement.policy.is_typed() {
+            applied.state = KeyState::decode(&outcome.state)?;
+        } else if self.request.seen.is_none() {
+            applied.state = KeyState::default();
+            applied
+                .state
+                .join_deltas(&decode_all(&applied.record.deltas)?);
+        }
+        if self.request.update == Update::Delete && self.request.seen.is_none() {
+            let none = Removal::NoValue(Dots::new());
+            applied.record.removal = Some(if outcome.has_deleted_key {
+                Removal::All
+            } else {
+                none
+            });
+        }
+        Ok(())
+    }
+}

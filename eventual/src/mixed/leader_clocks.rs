@@ -1,0 +1,113 @@
+//! Keeps a ladder's attempt out of the log once its coordinator has fallen back.
+//!
+//! The attempt replaces all committed values, so a delayed copy would erase writes that began after the ladder
+//! was acknowledged. Each attempt therefore expires at a time on the *receiver's* monotonic clock. The sender
+//! derives it from an earlier response. Any delay of that response only makes the attempt expire sooner, and
+//! wall clocks play no part.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_proto::internal::{
+    Command, LadderAttempt, LadderOutcome, LadderResponse, Uptime, eventual_request::Request,
+    eventual_response::Response,
+};
+use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{NodeId, RangeId};
+use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
+
+use crate::error::EventualError;
+use crate::node::Inner;
+
+/// A peer's clock may run slower than this node's by one part in this many.
+const DRIFT_DIVISOR: u32 = 1_000;
+/// A reading that is older is not used, because the allowance for drift would take much of a rung's budget.
+const READING_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// This process's monotonic clock, and the last reading of each peer's with the time of its arrival.
+pub(crate) struct LeaderClocks {
+    started: Instant,
+    readings: Mutex<BTreeMap<NodeId, (Uptime, Instant)>>,
+}
+
+impl LeaderClocks {
+    pub(crate) fn new() -> LeaderClocks {
+        LeaderClocks {
+            started: Instant::now(),
+            readings: Mutex::default(),
+        }
+    }
+
+    /// A time that a peer's clock will have reached at `deadline`; `None` without a recent reading.
+    fn reached_at(&self, node: NodeId, deadline: Instant) -> Option<Uptime> {
+        let (uptime, received) = *self.readings.lock().get(&node)?;
+        let ahead = deadline.saturating_duration_since(received);
+        let micros = uptime.micros + (ahead - ahead / DRIFT_DIVISOR).as_micros() as u64;
+        (received.elapsed() < READING_AGE_MAX).then_some(Uptime { micros, ..uptime })
+    }
+}
+
+impl Inner {
+    /// Asks a node, which must be the leader, to propose a ladder's command before `deadline`.
+    pub(super) async fn attempt_at(
+        &self,
+        to: NodeId,
+        range: RangeId,
+        command: &Command,
+        deadline: Instant,
+    ) -> Result<LadderOutcome, EventualError> {
+        if to == self.node {
+            return self
+                .committed_state
+                .decide_ladder(range, command.clone(), deadline)
+                .await;
+        }
+        // The first request may only return a reading.
+        for _ in 0..2 {
+            let expires = self.leader_clocks.reached_at(to, deadline);
+            let command = expires.map(|_| Box::new(command.clone()));
+            let request = Request::Ladder(LadderAttempt { command, expires });
+            let timeout = deadline.saturating_duration_since(Instant::now());
+            let Response::Ladder(response) = self.request(to, range, request, timeout).await?
+            else {
+                return Err(EventualError::Peer("unexpected response type".to_owned()));
+            };
+            let reading = (response.now.unwrap_or_default(), Instant::now());
+            self.leader_clocks.readings.lock().insert(to, reading);
+            if let Some(outcome) = response.outcome {
+                return Ok(outcome);
+            }
+        }
+        Err(EventualError::Peer(
+            "the attempt expired in transit".to_owned(),
+        ))
+    }
+
+    /// Proposes a peer's attempt, unless it has expired or was meant for an earlier process.
+    pub(crate) async fn handle_attempt(
+        &self,
+        range: RangeId,
+        attempt: LadderAttempt,
+    ) -> Result<Response, EventualError> {
+        let (incarnation, started) = (self.actor().start, self.leader_clocks.started);
+        let expires = attempt.expires.filter(|it| it.incarnation == incarnation);
+        let deadline = expires.and_then(|it| started.checked_add(Duration::from_micros(it.micros)));
+        let mut outcome = None;
+        if let (Some(command), Some(deadline)) = (attempt.command, deadline)
+            && (Instant::now() < deadline || is_planted(Bug::TentativeAsPut))
+        {
+            outcome = Some(
+                self.committed_state
+                    .decide_ladder(range, *command, deadline)
+                    .await?,
+            );
+        }
+        let micros = started.elapsed().as_micros() as u64;
+        let now = Some(Uptime {
+            incarnation,
+            micros,
+        });
+        Ok(Response::Ladder(LadderResponse { now, outcome }))
+    }
+}

@@ -1,0 +1,127 @@
+//! Linearizable updates of counters, sets and maps. The log plans each one against the committed state, and
+//! applies its request ID once.
+
+use bytes::Bytes;
+use quorate_cluster::catalog::KeyspaceView;
+use quorate_proto::changes;
+use quorate_proto::internal::{Update, command};
+use quorate_proto::v1::{self, pipeline_request::Request};
+use quorate_types::causal::{Dots, log_dot};
+use quorate_types::{Effect, Operation, boxed_future};
+
+use crate::eventual::typed;
+use crate::gateway::Gateway;
+use crate::request::context::Context;
+use crate::request::errors::GatewayError;
+use crate::request::errors::range::from_engine_error;
+use crate::request::key::KeyRef;
+use crate::strong::write::CommittedWrite;
+
+impl Gateway {
+    /// Commits a validated update, and returns the key's value at the update's revision.
+    ///
+    /// # Errors
+    ///
+    /// See [`GatewayError`]; the outcome is unknown only where the error says so.
+    #[boxed_future]
+    pub(crate) async fn linearizable_update(
+        &self,
+        keyspace: &KeyspaceView,
+        request: &v1::UpdateRequest,
+        context: Context,
+    ) -> Result<v1::UpdateResponse, GatewayError> {
+        let ttl = typed::update_ttl(request.ttl_ms, &keyspace.options, &self.node().catalog())?;
+        let level = (Operation::Write, request.consistency.as_ref());
+        let mut write = self.prepare_write(
+            keyspace,
+            &request.key,
+            level,
+            request.request_id.as_ref(),
+            context,
+        )?;
+        write.reads_state = true;
+        let key_ref = KeyRef {
+            keyspace,
+            range: write.range,
+            user_key: &request.key,
+            key: write.key.clone(),
+        };
+        let seen = self.decode_context(&key_ref, request.context.as_ref())?;
+        if let Some(seen) = seen.as_ref().filter(|_| context.forwarded.is_none()) {
+            self.commit_seen(&key_ref, seen, &write.context).await;
+        }
+        let seen: Option<Bytes> = seen.as_ref().map(Dots::to_bytes);
+        let operation = || {
+            command::Operation::Update(Box::new(Update {
+                key: write.key.clone(),
+                conflict: keyspace.options.conflict.to_string(),
+                change: request.change.clone(),
+                ttl,
+                seen: seen.clone(),
+                ..Update::default()
+            }))
+        };
+        let resend = || {
+            Request::Update(v1::UpdateRequest {
+                consistency: write.consistency(),
+                request_id: write.request_id(),
+                ..request.clone()
+            })
+        };
+        let respond =
+            |committed: CommittedWrite<'_>| self.update_response(request, &key_ref, committed);
+        self.commit_write(&write, operation, respond, resend).await
+    }
+
+    /// Tries to commit the tentative writes in a client's context: the log can replace only the parts that it has.
+    async fn commit_seen(&self, key_ref: &KeyRef<'_>, seen: &Dots, context: &Context) {
+        let (range, key) = (key_ref.range.id, &key_ref.key);
+        let group = self.node().group(range);
+        if group.is_none_or(|group| !group.uncommitted(Some(key), seen).is_empty())
+            && let Err(error) = self.eventual().fence(range, key, context.deadline).await
+        {
+            tracing::debug!(%range, %error, "failed to fence the context of an update");
+        }
+    }
+
+    fn update_response(
+        &self,
+        request: &v1::UpdateRequest,
+        key_ref: &KeyRef<'_>,
+        committed: CommittedWrite<'_>,
+    ) -> Result<v1::UpdateResponse, GatewayError> {
+        let CommittedWrite {
+            group,
+            proposed,
+            mut receipt,
+        } = committed;
+        group.count_request(Some(&key_ref.key));
+        let dot = log_dot(proposed.applied.revision).to_string();
+        let state = match group.state_after(&key_ref.key, proposed.applied) {
+            Some(state) => state,
+            // A later sum could be another increment's result too.
+            None if changes::increments(request.change.as_ref()) => {
+                let what = "an earlier attempt applied the increment, but its result is no longer in the history";
+                return Err(GatewayError::Internal {
+                    what: what.to_owned(),
+                    effect: Effect::Applied,
+                });
+            }
+            None => {
+                group
+                    .committed(&key_ref.key)
+                    .map_err(from_engine_error)?
+                    .state
+            }
+        };
+        let source = self.context_source(group.range_id(), state.live());
+        receipt.context = self.seal_context(key_ref, state.context(), source);
+        receipt.siblings =
+            u32::try_from(self.count_siblings(key_ref.keyspace, &state)).unwrap_or(u32::MAX);
+        Ok(v1::UpdateResponse {
+            typed: self.resulting_typed_value(key_ref.keyspace, &state)?,
+            receipt: Some(receipt),
+            dot,
+        })
+    }
+}

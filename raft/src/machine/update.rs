@@ -1,0 +1,87 @@
+//! Applies `Update` entries: linearizable updates of counters, sets and maps, and the attempts of ladders. The
+//! rules are in [`quorate_types::causal::CommittedState::write`].
+
+use bytes::Bytes;
+use quorate_proto::changes;
+use quorate_proto::internal::Update;
+use quorate_storage::engine::EngineError;
+use quorate_types::causal::{Delta, Dots, LadderDeltas, LogWrite};
+use quorate_types::{Revision, Timestamp};
+
+use super::{ApplyOutcome, ApplyRefusal, Machine, Results, Store, live_values};
+
+impl Machine {
+    /// Applies an update. Its log dots start at `first`, so it can raise the entry's revision.
+    pub(super) fn update(
+        &mut self,
+        first: Revision,
+        update: Update,
+        results: Results,
+        store: &mut dyn Store,
+    ) -> Result<ApplyOutcome, EngineError> {
+        // The gateway has validated the entry. An invalid one is ignored on all replicas alike.
+        let Some(write) = decode(&update, first) else {
+            return Ok(ApplyOutcome::Nothing);
+        };
+        let key = update.key;
+        let before = live_values(&key, store.get(&key)?)?;
+        let after = match self.causal.write(first, &key, before.clone(), write) {
+            Ok(after) => after,
+            Err(error) => {
+                return Ok(ApplyOutcome::Refused(ApplyRefusal::InvalidUpdate(
+                    Box::new(error),
+                )));
+            }
+        };
+        self.last_revision = after.revision;
+        self.last_change = after.revision;
+        if after.live != before {
+            // A lease covers only the put that attached it.
+            if !before
+                .first()
+                .is_some_and(|leased| after.live.contains(leased))
+            {
+                self.leases.detach(&key);
+            }
+            self.write_live_values(after.revision, key, &after.live, store)?;
+        }
+        let existed = before
+            .iter()
+            .any(|(_, value)| value.is_visible(Timestamp(first.0)));
+        Ok(ApplyOutcome::Updated {
+            is_linearizable: after.is_linearizable,
+            has_deleted_key: existed && after.live.is_empty(),
+            live: if matches!(results, Results::Wanted) {
+                after.live
+            } else {
+                Vec::new()
+            },
+        })
+    }
+}
+
+fn decode(update: &Update, at: Revision) -> Option<LogWrite> {
+    let deltas = |encoded: &[Bytes]| -> Option<Vec<Delta>> {
+        encoded
+            .iter()
+            .map(|delta| Delta::decode(delta).ok())
+            .collect()
+    };
+    let ladder = LadderDeltas {
+        prerequisites: deltas(&update.prerequisites)?,
+        deltas: deltas(&update.deltas)?,
+        is_retry: update.is_retry,
+    };
+    Some(LogWrite {
+        policy: update.conflict.parse().ok()?,
+        update: changes::from_wire(update.change.as_ref()).ok()?,
+        seen: update
+            .seen
+            .as_ref()
+            .map(Dots::from_bytes)
+            .transpose()
+            .ok()?,
+        expiry: (update.ttl > 0).then(|| Timestamp(at.0.saturating_add(update.ttl))),
+        ladder: (!ladder.deltas.is_empty()).then_some(ladder),
+    })
+}
