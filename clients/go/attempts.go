@@ -39,7 +39,7 @@ type sharedState struct {
 // error to report. It does no I/O.
 //
 // Reads are always safe to retry, and so are writes with a request ID, because the range deduplicates them. The
-// eventual store deduplicates only per node, so puts and deletes may be applied twice there, which is harmless.
+// eventual store deduplicates only per node, so a retry states its age, and the server keeps newer values.
 // An increment that may have been received is never retried.
 type retryState struct {
 	shared    *sharedState
@@ -90,10 +90,27 @@ func (r *retryState) begin() (int, time.Duration, error) {
 	}
 	r.visited[r.index] = true
 	r.attempts++
+	r.setRetryAge()
 	if hasIncrements(r.request) { // No attempt can follow one that times out.
 		return r.index, left, nil
 	}
 	return r.index, min(left, attemptTime<<min(r.timeouts, 16)), nil
+}
+
+// setRetryAge sends the age of a write that may have been applied, and zero for any other write.
+func (r *retryState) setRetryAge() {
+	request, ok := r.request.(interface{ GetRequestId() *pb.RequestId })
+	if !ok || !r.isWrite {
+		return
+	}
+	var age int64
+	if r.maybeApplied || !r.ownsID {
+		age = max(1, time.Since(r.started).Microseconds())
+	}
+	if !r.ownsID {
+		age = max(age, time.Now().UnixMicro()-int64(r.requestID.FirstTried))
+	}
+	request.GetRequestId().RetryAgeUs = proto.Uint64(uint64(age))
 }
 
 // failed records a failed attempt. It returns the delay before the next one, or the final error if the request must not

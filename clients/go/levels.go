@@ -77,8 +77,8 @@ func parseLevel(text string) (*pb.Rung, error) {
 	}
 	if !isKnown {
 		return nil, invalid("level", "`%s` is not a level; allowed: linearizable, bounded:DURATION, session, stale, "+
-			"eventual:R with R one of one, quorum, local, local_quorum, all or 1 to 255; for writes an eventual level "+
-			"may be followed by ,strict and ,memory", text)
+			"eventual:R with R one of one, quorum, local, local_quorum, all or 1 to 255; an eventual level "+
+			"may be followed by ,strict and, for writes, by ,memory", text)
 	}
 	return rung, nil
 }

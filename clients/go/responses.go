@@ -43,6 +43,8 @@ type Receipt struct {
 	Distance time.Duration
 	// ByLease reports whether a linearizable read was served under the leader's lease, which relies on clocks.
 	ByLease bool
+	// Fallback is why an eventual request may not behave as on one copy: "primaries", "leader" or "retry".
+	Fallback string
 	// Took is the latency measured by the serving node.
 	Took time.Duration
 	// Context is the key's causal context, to be passed to Seen.
@@ -161,6 +163,7 @@ func readReceipt(wire *pb.Receipt) Receipt {
 		Region:         wire.GetRegion(),
 		Distance:       time.Duration(wire.GetDistanceUs()) * time.Microsecond,
 		ByLease:        wire.GetByLease(),
+		Fallback:       wire.GetFallback(),
 		Took:           time.Duration(wire.GetMicros().GetTotal()) * time.Microsecond,
 		Context:        wire.GetContext(),
 	}

@@ -2,7 +2,7 @@
 // no I/O.
 //
 // Reads are always safe to retry, and so are writes with a request ID, because the range deduplicates them. The
-// eventual store deduplicates only per node, so puts and deletes may be applied twice there, which is harmless.
+// eventual store deduplicates only per node, so a retry states its age, and the server keeps newer values.
 // An increment that may have been received is never retried.
 import { create, type DescMethodUnary, isMessage, type Message, toBinary } from "@bufbuild/protobuf";
 import { hasIncrements } from "./changes.js";
@@ -107,6 +107,7 @@ export class RetryState {
     this.#index = this.#pick();
     this.#visited.add(this.#index);
     this.#attempts++;
+    if (this.#isWrite && this.#maybeApplied) this.#serialize();
     // No attempt can follow one that times out.
     if (!this.isIdempotent) return { index: this.#index, timeout: Math.max(1, left) };
     return { index: this.#index, timeout: Math.max(1, Math.min(left, ATTEMPT_MS * 2 ** Math.min(this.#timeouts, 16))) };
@@ -183,11 +184,23 @@ export class RetryState {
     return this.timeout - (this.clock() - this.#started);
   }
 
+  /** The age of a write that may have been applied, in microseconds, and zero for any other write. */
+  #retryAge(firstTried: bigint): bigint {
+    if (this.#ownId !== undefined && !this.#maybeApplied) return 0n;
+    const sinceFirstCall = this.#ownId === undefined ? Date.now() * 1000 - Number(firstTried) : 0;
+    return BigInt(Math.ceil(Math.max(1, (this.clock() - this.#started) * 1000, sinceFirstCall)));
+  }
+
   /** Allocates a request ID for a write that has none, and serializes the request. */
   #serialize(): void {
     if (this.#isWrite && this.#request.requestId === undefined) {
       this.#ownId = this.shared.identity.allocate();
-      this.#request.requestId = create(RequestIdSchema, this.#ownId);
+    }
+    const id = this.#ownId ?? this.#request.requestId;
+    if (id !== undefined) {
+      const { client, sequence, firstTried } = id;
+      const retryAgeUs = this.#retryAge(firstTried);
+      this.#request.requestId = create(RequestIdSchema, { client, sequence, firstTried, retryAgeUs });
     }
     this.bytes = toBinary(this.method.input, this.#request);
     if (this.bytes.length > MESSAGE_MAX_BYTES) {

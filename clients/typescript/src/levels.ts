@@ -70,8 +70,8 @@ function parseLevel(text: string): RungInit {
     throw invalid(
       "level",
       `\`${text}\` is not a level; allowed: linearizable, bounded:DURATION, session, stale, eventual:R with R one of ` +
-        "one, quorum, local, local_quorum, all or 1 to 255; for writes an eventual level may be " +
-        "followed by ,strict and ,memory",
+        "one, quorum, local, local_quorum, all or 1 to 255; an eventual level may be " +
+        "followed by ,strict and, for writes, by ,memory",
     );
   }
   return {

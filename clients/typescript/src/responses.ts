@@ -43,6 +43,8 @@ export interface Receipt {
   readonly distanceUs: number;
   /** Whether a linearizable read was served under the leader's lease, which relies on clocks. */
   readonly byLease: boolean;
+  /** Why an eventual request may not behave as on one copy: `primaries`, `leader` or `retry`; usually empty. */
+  readonly fallback: string;
   /** The latency measured by the serving node, in microseconds. */
   readonly totalUs: number;
   /** The key's causal context. A write that passes it replaces exactly the values that were seen. */
@@ -184,6 +186,7 @@ export function readReceipt(wire: kv.Receipt = create(kv.ReceiptSchema)): Receip
     region: wire.region,
     distanceUs: Number(wire.distanceUs),
     byLease: wire.byLease,
+    fallback: wire.fallback,
     totalUs: Number(wire.micros?.total ?? 0n),
     context: wire.context,
     sessionToken: wire.sessionToken,

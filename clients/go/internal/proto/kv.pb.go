@@ -323,7 +323,7 @@ type Rung struct {
 	Copies Copies `protobuf:"varint,3,opt,name=copies,proto3,enum=quorate.v1.Copies" json:"copies,omitempty"`
 	// For LEVEL_EVENTUAL with COPIES_COUNT.
 	CopiesCount uint32 `protobuf:"varint,4,opt,name=copies_count,json=copiesCount,proto3" json:"copies_count,omitempty"`
-	// For LEVEL_EVENTUAL writes: count only primaries, not stand-ins (fallback nodes).
+	// For LEVEL_EVENTUAL: count only primaries, not stand-ins (fallback nodes).
 	Strict bool `protobuf:"varint,5,opt,name=strict,proto3" json:"strict,omitempty"`
 	// For LEVEL_EVENTUAL writes.
 	Ack Ack `protobuf:"varint,6,opt,name=ack,proto3,enum=quorate.v1.Ack" json:"ack,omitempty"`
@@ -497,9 +497,12 @@ type RequestId struct {
 	Client uint64 `protobuf:"fixed64,1,opt,name=client,proto3" json:"client,omitempty"`
 	// Increases by one with each new write of this client.
 	Sequence uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// The time of the first attempt in microseconds since the epoch; the same on all retries. Compared only
-	// with the range's revisions: a write first tried below the range's floor is rejected.
-	FirstTried    uint64 `protobuf:"varint,3,opt,name=first_tried,json=firstTried,proto3" json:"first_tried,omitempty"`
+	// The time of the first attempt in microseconds since the epoch; the same on all retries. A write that was
+	// first tried before the oldest one that the server remembers is rejected.
+	FirstTried uint64 `protobuf:"varint,3,opt,name=first_tried,json=firstTried,proto3" json:"first_tried,omitempty"`
+	// 0 if no earlier attempt can have been applied; otherwise the microseconds since the first attempt. With
+	// it, the client's clock may be wrong, and a retry keeps the values that were written in between.
+	RetryAgeUs    *uint64 `protobuf:"varint,4,opt,name=retry_age_us,json=retryAgeUs,proto3,oneof" json:"retry_age_us,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -551,6 +554,13 @@ func (x *RequestId) GetSequence() uint64 {
 func (x *RequestId) GetFirstTried() uint64 {
 	if x != nil {
 		return x.FirstTried
+	}
+	return 0
+}
+
+func (x *RequestId) GetRetryAgeUs() uint64 {
+	if x != nil && x.RetryAgeUs != nil {
+		return *x.RetryAgeUs
 	}
 	return 0
 }
@@ -673,7 +683,11 @@ type Receipt struct {
 	DistanceUs uint64 `protobuf:"varint,21,opt,name=distance_us,json=distanceUs,proto3" json:"distance_us,omitempty"`
 	// A linearizable read was served under the leader's read lease, without a round trip. Its correctness
 	// depends on bounded clock skew.
-	ByLease       bool `protobuf:"varint,22,opt,name=by_lease,json=byLease,proto3" json:"by_lease,omitempty"`
+	ByLease bool `protobuf:"varint,22,opt,name=by_lease,json=byLease,proto3" json:"by_lease,omitempty"`
+	// Why an eventual request may have missed an earlier write, or may be missed by a later request, although
+	// their levels overlap; empty: it did not fall back. "primaries": too few primaries responded. "leader": the
+	// range's leader did not respond. "retry": a retry kept values that were written since its first attempt.
+	Fallback      string `protobuf:"bytes,23,opt,name=fallback,proto3" json:"fallback,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -860,6 +874,13 @@ func (x *Receipt) GetByLease() bool {
 		return x.ByLease
 	}
 	return false
+}
+
+func (x *Receipt) GetFallback() string {
+	if x != nil {
+		return x.Fallback
+	}
+	return ""
 }
 
 // A key's value as of one revision.
@@ -6114,17 +6135,20 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x05rungs\x18\x01 \x03(\v2\x10.quorate.v1.RungR\x05rungs\x12#\n" +
 	"\rsession_token\x18\x02 \x01(\fR\fsessionToken\x12\x14\n" +
 	"\x05fence\x18\x03 \x01(\bR\x05fence\x12%\n" +
-	"\x0ebest_available\x18\x04 \x01(\bR\rbestAvailable\"`\n" +
+	"\x0ebest_available\x18\x04 \x01(\bR\rbestAvailable\"\x98\x01\n" +
 	"\tRequestId\x12\x16\n" +
 	"\x06client\x18\x01 \x01(\x06R\x06client\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
 	"\vfirst_tried\x18\x03 \x01(\x04R\n" +
-	"firstTried\"f\n" +
+	"firstTried\x12%\n" +
+	"\fretry_age_us\x18\x04 \x01(\x04H\x00R\n" +
+	"retryAgeUs\x88\x01\x01B\x0f\n" +
+	"\r_retry_age_us\"f\n" +
 	"\x06Micros\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\x04R\x05queue\x12\x1c\n" +
 	"\tconsensus\x18\x02 \x01(\x04R\tconsensus\x12\x12\n" +
 	"\x04disk\x18\x03 \x01(\x04R\x04disk\x12\x14\n" +
-	"\x05total\x18\x04 \x01(\x04R\x05total\"\xe6\x05\n" +
+	"\x05total\x18\x04 \x01(\x04R\x05total\"\x82\x06\n" +
 	"\aReceipt\x12&\n" +
 	"\x05level\x18\x01 \x01(\v2\x10.quorate.v1.RungR\x05level\x12\x12\n" +
 	"\x04rung\x18\x02 \x01(\rR\x04rung\x12\x12\n" +
@@ -6149,7 +6173,8 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x06region\x18\x14 \x01(\tR\x06region\x12\x1f\n" +
 	"\vdistance_us\x18\x15 \x01(\x04R\n" +
 	"distanceUs\x12\x19\n" +
-	"\bby_lease\x18\x16 \x01(\bR\abyLeaseB\x0f\n" +
+	"\bby_lease\x18\x16 \x01(\bR\abyLease\x12\x1a\n" +
+	"\bfallback\x18\x17 \x01(\tR\bfallbackB\x0f\n" +
 	"\r_staleness_msB\x13\n" +
 	"\x11_visible_after_us\"\x9b\x01\n" +
 	"\bKeyValue\x12\x10\n" +
@@ -6868,6 +6893,7 @@ func file_quorate_v1_kv_proto_init() {
 	if File_quorate_v1_kv_proto != nil {
 		return
 	}
+	file_quorate_v1_kv_proto_msgTypes[2].OneofWrappers = []any{}
 	file_quorate_v1_kv_proto_msgTypes[4].OneofWrappers = []any{}
 	file_quorate_v1_kv_proto_msgTypes[8].OneofWrappers = []any{
 		(*TypedValue_Counter)(nil),

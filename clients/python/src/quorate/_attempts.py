@@ -2,7 +2,7 @@
 module does no I/O.
 
 Reads are always safe to retry, and so are writes with a request ID, because the range deduplicates them. The
-eventual store deduplicates only per node, so puts and deletes may be applied twice there, which is harmless.
+eventual store deduplicates only per node, so a retry states its age, and the server keeps newer values.
 An increment that may have been received is never retried.
 """
 
@@ -107,6 +107,7 @@ class RetryState:
         self._index = self._pick()
         self._visited.add(self._index)
         self._attempts += 1
+        self._set_retry_age()
         return self._index, max(0.001, min(left, ATTEMPT_SECONDS * 2 ** min(self._timeouts, 16)))
 
     def alternatives(self) -> list[int]:
@@ -230,6 +231,17 @@ class RetryState:
                 client=request_id.client, sequence=request_id.sequence, first_tried=request_id.first_tried
             )
         )
+
+    def _set_retry_age(self) -> None:
+        """Sends the age of a write that may have been applied, and zero for any other write."""
+        if self._request_id is None or not _is_write(self.request):
+            return
+        age_us = 0
+        if self._maybe_applied or self._own_id is None:
+            age_us = max(1, int((self._clock() - self._started) * 1e6))
+        if self._own_id is None:
+            age_us = max(age_us, time.time_ns() // 1000 - self._request_id.first_tried)
+        self.request.request_id.retry_age_us = age_us
 
     def _release_id(self) -> None:
         if self._own_id is not None:

@@ -92,8 +92,8 @@ def _parse_level(text: str) -> kv.Rung:
         raise InvalidError(
             "level",
             f"`{text}` is not a level; allowed: linearizable, bounded:DURATION, session, stale, eventual:R"
-            "with R one of one, quorum, local, local_quorum, all or 1 to 255; for writes an eventual level "
-            "may be followed by ,strict and ,memory",
+            "with R one of one, quorum, local, local_quorum, all or 1 to 255; an eventual level "
+            "may be followed by ,strict and, for writes, by ,memory",
         )
     return kv.Rung(
         level=kv.LEVEL_EVENTUAL,

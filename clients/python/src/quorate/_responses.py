@@ -78,6 +78,8 @@ class Receipt:
     """The round-trip time from the contacted node to that region in microseconds, or 0 within one region."""
     by_lease: bool = False
     """Whether a linearizable read was served under the leader's lease, which relies on clocks."""
+    fallback: str = ""
+    """Why an eventual request may not behave as on one copy: `primaries`, `leader` or `retry`."""
 
 
 @dataclass(frozen=True)
@@ -327,6 +329,7 @@ def receipt(wire: kv.Receipt) -> Receipt:
         region=wire.region,
         distance_us=wire.distance_us,
         by_lease=wire.by_lease,
+        fallback=wire.fallback,
     )
 
 

@@ -89,14 +89,16 @@ class Consistency(_message.Message):
     def __init__(self, rungs: _Optional[_Iterable[_Union[Rung, _Mapping]]] = ..., session_token: _Optional[bytes] = ..., fence: bool = ..., best_available: bool = ...) -> None: ...
 
 class RequestId(_message.Message):
-    __slots__ = ("client", "sequence", "first_tried")
+    __slots__ = ("client", "sequence", "first_tried", "retry_age_us")
     CLIENT_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     FIRST_TRIED_FIELD_NUMBER: _ClassVar[int]
+    RETRY_AGE_US_FIELD_NUMBER: _ClassVar[int]
     client: int
     sequence: int
     first_tried: int
-    def __init__(self, client: _Optional[int] = ..., sequence: _Optional[int] = ..., first_tried: _Optional[int] = ...) -> None: ...
+    retry_age_us: int
+    def __init__(self, client: _Optional[int] = ..., sequence: _Optional[int] = ..., first_tried: _Optional[int] = ..., retry_age_us: _Optional[int] = ...) -> None: ...
 
 class Micros(_message.Message):
     __slots__ = ("queue", "consensus", "disk", "total")
@@ -111,7 +113,7 @@ class Micros(_message.Message):
     def __init__(self, queue: _Optional[int] = ..., consensus: _Optional[int] = ..., disk: _Optional[int] = ..., total: _Optional[int] = ...) -> None: ...
 
 class Receipt(_message.Message):
-    __slots__ = ("level", "rung", "node", "role", "replicas", "stand_ins", "revision", "context", "staleness_ms", "tentative", "siblings", "replaced_unseen", "replayed", "micros", "range", "session_token", "failed", "session_missing", "visible_after_us", "region", "distance_us", "by_lease")
+    __slots__ = ("level", "rung", "node", "role", "replicas", "stand_ins", "revision", "context", "staleness_ms", "tentative", "siblings", "replaced_unseen", "replayed", "micros", "range", "session_token", "failed", "session_missing", "visible_after_us", "region", "distance_us", "by_lease", "fallback")
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     RUNG_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -134,6 +136,7 @@ class Receipt(_message.Message):
     REGION_FIELD_NUMBER: _ClassVar[int]
     DISTANCE_US_FIELD_NUMBER: _ClassVar[int]
     BY_LEASE_FIELD_NUMBER: _ClassVar[int]
+    FALLBACK_FIELD_NUMBER: _ClassVar[int]
     level: Rung
     rung: int
     node: int
@@ -156,7 +159,8 @@ class Receipt(_message.Message):
     region: str
     distance_us: int
     by_lease: bool
-    def __init__(self, level: _Optional[_Union[Rung, _Mapping]] = ..., rung: _Optional[int] = ..., node: _Optional[int] = ..., role: _Optional[_Union[Role, str]] = ..., replicas: _Optional[_Iterable[int]] = ..., stand_ins: _Optional[_Iterable[int]] = ..., revision: _Optional[int] = ..., context: _Optional[bytes] = ..., staleness_ms: _Optional[int] = ..., tentative: bool = ..., siblings: _Optional[int] = ..., replaced_unseen: _Optional[int] = ..., replayed: bool = ..., micros: _Optional[_Union[Micros, _Mapping]] = ..., range: _Optional[int] = ..., session_token: _Optional[bytes] = ..., failed: _Optional[_Iterable[str]] = ..., session_missing: _Optional[str] = ..., visible_after_us: _Optional[int] = ..., region: _Optional[str] = ..., distance_us: _Optional[int] = ..., by_lease: bool = ...) -> None: ...
+    fallback: str
+    def __init__(self, level: _Optional[_Union[Rung, _Mapping]] = ..., rung: _Optional[int] = ..., node: _Optional[int] = ..., role: _Optional[_Union[Role, str]] = ..., replicas: _Optional[_Iterable[int]] = ..., stand_ins: _Optional[_Iterable[int]] = ..., revision: _Optional[int] = ..., context: _Optional[bytes] = ..., staleness_ms: _Optional[int] = ..., tentative: bool = ..., siblings: _Optional[int] = ..., replaced_unseen: _Optional[int] = ..., replayed: bool = ..., micros: _Optional[_Union[Micros, _Mapping]] = ..., range: _Optional[int] = ..., session_token: _Optional[bytes] = ..., failed: _Optional[_Iterable[str]] = ..., session_missing: _Optional[str] = ..., visible_after_us: _Optional[int] = ..., region: _Optional[str] = ..., distance_us: _Optional[int] = ..., by_lease: bool = ..., fallback: _Optional[str] = ...) -> None: ...
 
 class KeyValue(_message.Message):
     __slots__ = ("key", "value", "revision", "expires_at", "dot", "siblings")
