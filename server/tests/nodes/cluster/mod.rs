@@ -35,6 +35,7 @@ mod mixed_merges;
 mod mixed_splits;
 mod mixed_transactions;
 mod moves;
+mod one_copy;
 mod operator_requests;
 mod pipelines;
 mod private_positions;

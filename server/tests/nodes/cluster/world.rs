@@ -267,6 +267,7 @@ pub fn level(text: &str) -> Option<v1::Consistency> {
         let (name, strict) = (name.trim_end_matches(",strict"), name.ends_with(",strict"));
         let copies = match name {
             "eventual:one" => v1::Copies::One,
+            "eventual:all" => v1::Copies::All,
             _ => v1::Copies::Unspecified,
         };
         let (level, staleness_max_ms) = match name.split_once(':') {

@@ -1,0 +1,115 @@
+//! A retry at another node undoes no later write, whatever the client's clock shows.
+
+use super::*;
+use crate::cluster::world::with_cluster;
+
+const LEVELS: [&str; 4] = [LINEARIZABLE, LADDER, "eventual:quorum", "eventual:one"];
+
+#[test]
+fn a_write_that_is_resent_to_any_node_takes_effect_once() {
+    let element = || vec!["e".into()];
+    for (conflict, resent, later, expected) in [
+        ("siblings", put("old"), put("new"), &["new"][..]),
+        ("siblings", Update::Delete, put("new"), &["new"]),
+        (
+            "set",
+            Update::Add(element()),
+            Update::Remove(element()),
+            &[],
+        ),
+        (
+            "counter",
+            Update::Increment(1),
+            Update::Increment(10),
+            &["11"],
+        ),
+    ] {
+        with_cluster(21, |world| async move {
+            let keyspace = Keyspace::create(&world, "mixed", conflict).await;
+            for at in LEVELS {
+                let id = keyspace.new_id();
+                let first = keyspace
+                    .send(keyspace.followers[0], at, resent.clone(), at, id)
+                    .await
+                    .unwrap();
+                keyspace
+                    .write(keyspace.leader, at, later.clone(), "eventual:all")
+                    .await;
+                for node in 0..4 {
+                    let retry = keyspace
+                        .send(node, at, resent.clone(), at, id)
+                        .await
+                        .unwrap();
+                    assert!(retry.receipt.replayed, "{at}: {retry:?}");
+                    assert_eq!(retry.is_linearizable(), first.is_linearizable(), "{at}");
+                    assert!(
+                        !first.is_linearizable() || retry.typed == first.typed,
+                        "{at}"
+                    );
+                }
+                assert_eq!(keyspace.settled(at).await, expected, "{resent:?} at {at}");
+            }
+        });
+    }
+}
+
+#[test]
+fn a_ladder_discards_its_deltas_if_the_log_has_its_request() {
+    with_cluster(22, |world| async move {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        let id = keyspace.new_id();
+        keyspace
+            .send(0, "k", put("old"), LINEARIZABLE, id)
+            .await
+            .unwrap();
+        keyspace.write(0, "k", put("new"), LINEARIZABLE).await;
+        for node in [0, 1, 2, 3].repeat(2) {
+            let retry = keyspace
+                .send(node, "k", put("old"), LADDER, id)
+                .await
+                .unwrap();
+            assert!(retry.is_linearizable() && retry.receipt.replayed);
+        }
+        assert_eq!(keyspace.settled("k").await, ["new"]);
+    });
+}
+
+#[test]
+fn a_retry_whose_first_attempt_is_unknown_keeps_later_values() {
+    with_cluster(23, |world| async move {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        for (at, skew_us) in LEVELS[1..].iter().zip([0, 10_000_000, -120_000_000]) {
+            let mut id = keyspace.new_id();
+            id.first_tried = id.first_tried.saturating_add_signed(skew_us);
+            sleep(Duration::from_millis(100)).await;
+            keyspace.write(0, at, put("later"), "eventual:all").await;
+            sleep(Duration::from_millis(100)).await;
+            id.retry_age_us = Some(200_000);
+            let retry = keyspace
+                .send(keyspace.leader, at, put("retried"), at, id)
+                .await
+                .unwrap();
+            assert!(!retry.is_linearizable());
+            assert_eq!(retry.receipt.fallback, "retry");
+            assert_eq!(keyspace.settled(at).await, ["later", "retried"]);
+        }
+    });
+}
+
+#[test]
+fn a_client_with_a_wrong_clock_writes_at_every_level() {
+    with_cluster(24, |world| async move {
+        let keyspace = Keyspace::create(&world, "mixed", "counter").await;
+        for skew_us in [10_000_000, -120_000_000] {
+            for (node, at) in LEVELS.into_iter().enumerate() {
+                let mut id = keyspace.new_id();
+                id.first_tried = id.first_tried.saturating_add_signed(skew_us);
+                keyspace
+                    .send(node, "k", Update::Increment(1), at, id)
+                    .await
+                    .unwrap();
+            }
+        }
+        assert_eq!(keyspace.settled("k").await, ["8"]);
+    });
+}
