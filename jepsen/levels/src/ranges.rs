@@ -9,8 +9,7 @@ use crate::request::{Action, Request};
 use crate::worker::Worker;
 
 /// The longest time for which a new replica is probed.
-const PROBE_TIME: Duration = Duration::from_millis(600);
-const PROBE_INTERVAL: Duration = Duration::from_millis(25);
+const PROBE_TIME: Duration = Duration::from_millis(400);
 
 impl Worker {
     /// Starts a split, merge or move, which the cluster completes on its own. Returns `None` if it was refused,
@@ -38,8 +37,8 @@ impl Worker {
 
     /// Reads a constant key at weak levels at a node whose replica is being filled.
     async fn probe(&mut self, keyspace: Keyspace, key: &str, node: u64) {
-        let deadline = Instant::now() + PROBE_TIME;
-        while keyspace == Keyspace::Values && Instant::now() < deadline {
+        let started = Instant::now();
+        while keyspace == Keyspace::Values && started.elapsed() < PROBE_TIME {
             let ladder = self.pick(&["stale", "stale", "session", "eventual:one"]);
             let request = Request::new(keyspace, key, Action::Get, ladder);
             self.end_sessions();
@@ -49,7 +48,8 @@ impl Worker {
                 ..request
             })
             .await;
-            sleep(PROBE_INTERVAL).await;
+            // The sooner a replica is created, the shorter is the time for which it is empty.
+            sleep(started.elapsed() / 8 + Duration::from_millis(1)).await;
         }
     }
 }

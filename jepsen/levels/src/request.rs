@@ -421,7 +421,10 @@ fn record_receipt(receipt: &Receipt, call: &mut Call) {
         Level::Eventual { .. } => levels::Level::One,
     });
     call.strict = matches!(receipt.level, Some(Level::Eventual { strict: true, .. }));
-    call.fell_back |= !receipt.stand_ins.is_empty() || receipt.failed.len() > receipt.rung as usize;
+    // Of the fallbacks of several pages, `leader` matters least.
+    if !receipt.fallback.is_empty() && call.fallback != "primaries" {
+        call.fallback.clone_from(&receipt.fallback);
+    }
     call.node = receipt.node.0;
     call.revision = receipt.revision.0;
 }

@@ -96,6 +96,8 @@ impl Worker {
                 self.pick(&EVENTUAL_LADDERS)
             }
             Action::Get | Action::Scan { .. } | Action::Query => self.pick(&LOG_READ_LADDERS),
+            // A batch cannot fall back from the log to an eventual level.
+            Action::Batch(_) => LINEARIZABLE,
             _ => self.pick(&LOG_WRITE_LADDERS),
         };
         let can_fence = matches!(

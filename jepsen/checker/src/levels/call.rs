@@ -154,8 +154,8 @@ pub struct Call {
     pub level: Option<Level>,
     /// That level is `strict`.
     pub strict: bool,
-    /// The receipt reports a fallback.
-    pub fell_back: bool,
+    /// The fallback that the receipt reports: `primaries`, `leader` or `retry`. Usually empty.
+    pub fallback: String,
     /// The receipt's node.
     pub node: u64,
     /// The revision of the write, or of the state that was read. 0 if there is none.
@@ -235,7 +235,7 @@ impl fmt::Display for Call {
             self.retried.then(|| "retried".to_owned()),
             self.level
                 .map(|it| format!("served as {it:?} by node {}", self.node)),
-            self.fell_back.then(|| "fell back".to_owned()),
+            (!self.fallback.is_empty()).then(|| format!("fallback `{}`", self.fallback)),
             (self.revision > 0).then(|| format!("revision {}", self.revision)),
             self.feed
                 .as_ref()

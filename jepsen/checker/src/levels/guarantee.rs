@@ -114,13 +114,22 @@ pub(super) fn continues(earlier: &Call, later: &Call) -> Option<Guarantee> {
     }
 }
 
-/// The table of level pairs.
+/// The table of level pairs. Under faults it applies unless a receipt reports a fallback.
 fn overlap(write: &Call, later: &Call) -> bool {
     use Level::{All, Linearizable, One, Quorum};
-    let is_pair = matches!(
-        write.level.zip(later.level),
-        Some((Linearizable | Quorum | All, Linearizable | Quorum | All) | (One, All) | (All, One))
-    );
     let is_healthy = write.period == later.period && later.period.health == Health::Healthy;
-    is_pair && (is_healthy || write.strict && (later.strict || later.fence))
+    let has_quorum = |call: &Call| call.strict || ["", "leader"].contains(&call.fallback.as_str());
+    match write.level.zip(later.level) {
+        Some((One, All) | (All, One)) => is_healthy,
+        Some((Linearizable | Quorum | All, Linearizable | Quorum | All)) => {
+            let needs_leader = write.is_linearizable() || later.is_linearizable() && !later.fence;
+            is_healthy
+                || write.fallback.is_empty() && later.fallback.is_empty()
+                || !needs_leader
+                    && has_quorum(write)
+                    && has_quorum(later)
+                    && later.fallback != "retry"
+        }
+        _ => false,
+    }
 }

@@ -41,8 +41,8 @@ fn must_be_served(call: &Call, calls: &[Call]) -> bool {
     if session.any(|it| it.period != call.period) {
         return false;
     }
-    // The client does not repeat an eventual increment that may have arrived.
-    let is_repeatable = call.operation != "increment" || call.ladder == "linearizable";
+    // The client does not repeat an increment that may have arrived.
+    let is_repeatable = call.operation != "increment";
     let fails_over = is_repeatable && call.pinned_to.is_none();
     match call.period.health {
         Health::Faulty => false,

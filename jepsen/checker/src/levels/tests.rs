@@ -91,19 +91,22 @@ fn eleven_pairs_of_levels_overlap() {
 }
 
 #[test]
-fn strict_quorums_and_fences_overlap_under_faults() {
+fn quorums_and_fences_overlap_under_faults() {
     let strict = |call| Call {
         strict: true,
+        fallback: "leader".to_owned(),
         ..call
     };
     let check = |read| broken(&[strict(put(1, Quorum, 1)), during(Health::Faulty, read)]);
     assert_eq!(
         check(Call {
-            fell_back: true,
+            fallback: "primaries".to_owned(),
             ..get(2, Quorum, &[])
         }),
         ""
     );
+    assert_eq!(check(get(2, Quorum, &[])), "one-copy");
+    assert_eq!(check(get(2, Linearizable, &[])), "");
     assert_eq!(check(strict(get(2, Quorum, &[]))), "one-copy");
     assert_eq!(
         check(Call {

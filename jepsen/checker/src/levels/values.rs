@@ -235,7 +235,7 @@ impl<'a> Response<'a, '_> {
         let (lost, seen) = missing.find_map(|it| Some((it, it.visible_to(self.call)?)))?;
         let cause = self.versions.iter().find_map(|it| {
             let retry = it.applied_by_ns()..it.call.end_ns;
-            if it.write.replaces != Replaces::All {
+            if it.write.replaces != Replaces::All || it.call.end_ns > self.call.end_ns {
                 None
             } else if it.call.retried && retry.contains(&lost.call.start_ns) {
                 Some((Guarantee::SafeRetry, it.call))

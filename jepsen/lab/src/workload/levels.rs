@@ -16,6 +16,8 @@ use crate::record::{CallOutcome, Event, Recorder};
 
 /// The share of the first caller's steps that split, merge or move a range.
 const RANGE_CHANGE_PERCENT: usize = 15;
+/// Ranges change only in the first quarter of each such cycle. Some are then idle for longer than the history.
+const CYCLE_SECONDS: u64 = 40;
 
 /// The `levels` workload.
 pub(super) struct Levels {
@@ -59,7 +61,9 @@ impl Workload for Levels {
             .expect("lock is not poisoned")
             .remove(&caller.number);
         let mut worker = idle.unwrap_or_else(|| self.worker(caller, false));
-        if caller.number == 0 && caller.random.percent(RANGE_CHANGE_PERCENT) {
+        let changes_ranges =
+            caller.recorder.elapsed().as_secs() % CYCLE_SECONDS < CYCLE_SECONDS / 4;
+        if caller.number == 0 && changes_ranges && caller.random.percent(RANGE_CHANGE_PERCENT) {
             worker.change_ranges().await;
         } else {
             worker.step().await;
@@ -137,7 +141,10 @@ impl Harness for LabHarness {
 
     fn end(&self, mut call: Call) {
         // A busy machine can make a node late, which is a fault that the lab has not injected.
-        if call.fell_back || call.failure.is_some() || call.retried && call.lost_ns.is_none() {
+        if !call.fallback.is_empty()
+            || call.failure.is_some()
+            || call.retried && call.lost_ns.is_none()
+        {
             call.period = Period::default();
         }
         let outcome = match &call.failure {
