@@ -87,22 +87,12 @@ impl Exchange<'_> {
         }
     }
 
-    /// How long ago the snapshot of a read can have been chosen. A request may name an earlier one.
-    fn snapshot_age_max(&self, clock_spread: Duration) -> Duration {
+    /// Whether the client chose the revision to read, which may be older than any bound.
+    fn names_revision(&self) -> bool {
         match self.request {
-            Request::Scan(v1::ScanRequest {
-                at_revision,
-                page_token,
-                ..
-            })
-            | Request::Query(v1::QueryRequest {
-                at_revision,
-                page_token,
-                ..
-            }) if *at_revision > 0 || !page_token.is_empty() => Duration::MAX,
-            // One replica chooses it, and the others measure its age with their own clocks.
-            Request::Scan(_) | Request::Query(_) => self.started.elapsed() + clock_spread,
-            _ => self.started.elapsed(),
+            Request::Scan(it) => it.at_revision > 0,
+            Request::Query(it) => it.at_revision > 0,
+            _ => false,
         }
     }
 
@@ -117,12 +107,12 @@ impl Exchange<'_> {
     }
 }
 
-/// The receipt must name a level that was requested, and meet that level's own bound. The snapshot of a
-/// scan may be older than the bound by `allowance`.
+/// The receipt must name a level that was requested, and meet that level's own bound. A request
+/// that names a revision may get no staleness.
 fn check_level(
     requested: &v1::Consistency,
     receipt: &v1::Receipt,
-    allowance: Duration,
+    names_revision: bool,
 ) -> Result<(), String> {
     let name = |rung: &v1::Rung| {
         format_level(&v1::Rung {
@@ -137,11 +127,10 @@ fn check_level(
             name(&level)
         ));
     }
-    let bound_ms = u128::from(level.staleness_max_ms) + allowance.as_millis();
     if level.level() == v1::Level::Bounded
         && receipt
             .staleness_ms
-            .is_none_or(|ms| u128::from(ms) > bound_ms)
+            .map_or(!names_revision, |ms| ms > u64::from(level.staleness_max_ms))
     {
         return Err(format!(
             "staleness {:?} ms exceeds the bound",
@@ -181,8 +170,7 @@ impl World {
         self.reach_if(receipt.replayed, Situation::RetryDeduplicated);
         self.reach_if(receipt.rung > 0, Situation::LadderFellBack);
         self.reach_if(!receipt.stand_ins.is_empty(), Situation::StandInCounted);
-        let allowance = exchange.snapshot_age_max(self.truth.lock().clock_spread());
-        check_level(requested, receipt, allowance)?;
+        check_level(requested, receipt, exchange.names_revision())?;
         self.check_copies(exchange, keyspace, receipt)?;
         if let (Request::Get(get), Ok(Response::Get(got))) = (exchange.request, exchange.result) {
             self.reach_if(!got.siblings.is_empty(), Situation::SiblingsRead);
@@ -335,15 +323,8 @@ mod tests {
             failed: vec!["timed out".to_owned(); rung as usize],
             ..v1::Receipt::default()
         };
-        assert_eq!(check_level(&ladder, &receipt(1), Duration::ZERO), Ok(()));
-        assert!(check_level(&ladder, &receipt(0), Duration::ZERO).is_err());
-        assert!(
-            check_level(
-                &Level::Linearizable.to_proto().unwrap(),
-                &receipt(1),
-                Duration::ZERO
-            )
-            .is_err()
-        );
+        assert_eq!(check_level(&ladder, &receipt(1), false), Ok(()));
+        assert!(check_level(&ladder, &receipt(0), false).is_err());
+        assert!(check_level(&Level::Linearizable.to_proto().unwrap(), &receipt(1), false).is_err());
     }
 }

@@ -32,9 +32,13 @@ pub(super) fn check(
             "rung {rung} was used, but no earlier failure is reported"
         ));
     }
-    // Later pages of a scan or query keep the snapshot of the first, which ages.
-    if let (Level::Bounded(age), Request::Get(_)) = (delivered, exchange.request) {
-        let staleness_ms = receipt.staleness_ms.ok_or("no staleness is reported")?;
+    if let Level::Bounded(age) = delivered {
+        // A scan or query may name an older revision.
+        let unstated = (!matches!(exchange.request, Request::Get(_))).then_some(0);
+        let staleness_ms = receipt
+            .staleness_ms
+            .or(unstated)
+            .ok_or("no staleness is reported")?;
         if Duration::from_millis(staleness_ms) > age {
             return Err(format!(
                 "a staleness of {staleness_ms} ms exceeds {delivered}"

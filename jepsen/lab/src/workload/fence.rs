@@ -1,6 +1,6 @@
 //! An eventual write to a quorum of primaries, followed by fenced reads at other nodes, which must all
 //! see it. Each key is written once, so with fences it is a linearizable register. The negative control
-//! omits the fences, so reads miss the write until the log absorbs it.
+//! writes at `eventual:one` and omits the fences, so reads miss the write until the log absorbs it.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -46,7 +46,11 @@ impl Fence {
             value: json!(key),
         };
         let options = WriteOptions {
-            ladder: Some(Ladder::from(WRITE)),
+            ladder: Some(Ladder::from(if self.fenced {
+                WRITE
+            } else {
+                Level::eventual(Copies::One)
+            })),
             ..WriteOptions::default()
         };
         let write = caller.call(invocation, async {

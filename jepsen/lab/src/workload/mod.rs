@@ -74,7 +74,7 @@ pub enum WorkloadKind {
     Mixed,
     /// Eventual writes to a quorum of primaries, then fenced reads at other nodes.
     Fence,
-    /// Negative control for `Fence`: omits the fences.
+    /// Negative control for `Fence`: omits the quorums and the fences.
     FenceControl,
     /// Writes and reads with ladders, whose receipts must be accurate.
     Ladders,

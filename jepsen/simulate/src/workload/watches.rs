@@ -96,6 +96,7 @@ impl Watcher {
             from_revision: self.from,
             positions: self.positions.values().cloned().collect(),
             progress_interval_ms: PROGRESS_MILLIS,
+            per_range: self.number % 3 == 1,
             ..v1::WatchRequest::default()
         }
     }
