@@ -10,21 +10,17 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
-use quorate_proto::internal::{LeaseCut, command, lease_cut};
-use quorate_proto::v1;
 use quorate_raft::Group;
 use quorate_raft::machine::leases::LeaseKey;
 use quorate_types::{Mode, RangeId};
 use tokio::time::Instant;
 
 use crate::gateway::{Gateway, WeakGateway};
-use crate::request::context::Context;
-use crate::request::request_ids::command_without_id;
 
 /// The pause between two polling rounds.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The timeout of one query. A range that does not respond is asked again in the next round.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of one query and its entry. A range that does not respond is asked again in the next round.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of leases in one query, and in one log entry.
 const LEASES_PER_QUERY_MAX: usize = 1_000;
 /// Maximum number of concurrent queries.
@@ -52,8 +48,11 @@ async fn poll_leases(gateway: &Gateway) {
     let leased = catalog
         .keyspaces()
         .iter()
-        .filter(|keyspace| keyspace.options.mode != Mode::Eventual && keyspace.ranges.len() > 1)
-        .filter(|keyspace| !keyspace.is_closed());
+        .filter(|keyspace| keyspace.options.mode != Mode::Eventual && !keyspace.is_closed())
+        // A merged range inherits the keys of leases that ended just before the merge.
+        .filter(
+            |keyspace| !matches!(&keyspace.ranges[..], [only] if only.lineage.ancestors.is_empty()),
+        );
     let mut queries = Vec::new();
     for keyspace in leased {
         for range in &keyspace.ranges {
@@ -101,37 +100,9 @@ async fn run_query(gateway: &Gateway, query: LeaseQuery<'_>) {
         group,
         leases,
     } = query;
-    let named = leases.iter().map(|name| v1::LeaseNamed {
-        id: name.id.0,
-        granted: name.granted.0,
-    });
-    let request = v1::LeaseShowRequest {
-        keyspace: keyspace.name.clone(),
-        range: home.id.0,
-        named: named.collect(),
-        ..v1::LeaseShowRequest::default()
-    };
-    let now = Instant::now();
-    let context = Context::new(now, now + QUERY_TIMEOUT);
-    // If the home range does not respond, assume that its leases are still alive.
-    let Ok(response) = gateway
-        .show_in_range(keyspace, home, request, context)
-        .await
-    else {
-        return;
-    };
-    if response.over.is_empty() {
-        return;
-    }
-    let items = response.over.iter().map(|ended| lease_cut::Item {
-        id: ended.id,
-        granted: ended.granted,
-    });
-    let cut = LeaseCut {
-        items: items.collect(),
-    };
-    let command = command_without_id(command::Operation::LeaseCut(cut));
-    if let Err(error) = group.propose(command, Instant::now() + QUERY_TIMEOUT).await {
-        tracing::debug!(range = %group.range_id(), %error, "failed to delete keys of ended leases");
+    let deadline = Instant::now() + QUERY_TIMEOUT;
+    let deleted = gateway.delete_keys_if_ended(keyspace, home, &group, &leases, deadline);
+    if let Err(error) = deleted.await {
+        tracing::debug!(range = %group.range_id(), ?error, "failed to delete keys of ended leases");
     }
 }

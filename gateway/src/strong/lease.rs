@@ -2,7 +2,7 @@
 //! home range decides; this module never expires a lease.
 //!
 //! A lease's home is the range that its ID, taken as a key, belongs to. Keys of other ranges may be attached
-//! to it; `foreign_leases` propagates its end to them.
+//! to it; `lease_keys` propagates its end to them.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -101,11 +101,11 @@ impl Gateway {
         self.commit_write(&write, operation, respond, resend).await
     }
 
-    /// Revokes a lease.
+    /// Revokes a lease, and deletes its keys in all ranges.
     ///
     /// # Errors
     ///
-    /// `LEASE_NOT_FOUND`; else see [`GatewayError`].
+    /// `LEASE_NOT_FOUND`; `TIMED_OUT` if the lease has ended but a range may still have keys; else see [`GatewayError`].
     #[boxed_future]
     pub(crate) async fn lease_revoke(
         &self,
@@ -149,7 +149,24 @@ impl Gateway {
                 receipt: Some(committed.receipt),
             })
         };
-        self.commit_write(&write, operation, respond, resend).await
+        let revoked = self.commit_write(&write, operation, respond, resend).await;
+        // A missing lease may have just expired, or its revocation was interrupted.
+        let is_missing = |error: &GatewayError| error.reason() == Some(Reason::LeaseNotFound);
+        if context.forwarded.is_some() || !revoked.as_ref().err().is_none_or(is_missing) {
+            return revoked;
+        }
+        let deleted = self
+            .delete_leased_keys(&keyspace.name, id, context.deadline)
+            .await;
+        let deleted = deleted.map_err(|error| GatewayError::Interrupted {
+            what: format!(
+                "lease {id} has ended, but some keys may remain until their range recovers: {error}"
+            ),
+        })?;
+        revoked.map(|response| v1::LeaseRevokeResponse {
+            deleted: response.deleted + deleted,
+            ..response
+        })
     }
 
     /// Renews leases for their full TTL. A missing lease is not an error; it is returned with a TTL of zero.

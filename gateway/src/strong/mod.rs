@@ -4,6 +4,7 @@
 pub(crate) mod batch;
 pub(crate) mod delete_prefix;
 pub(crate) mod lease;
+mod lease_keys;
 pub(crate) mod linearizable_snapshot;
 pub(crate) mod merge;
 pub(crate) mod operations;

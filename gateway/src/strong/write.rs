@@ -196,7 +196,11 @@ impl Gateway {
                 error => AttemptError::Rejected(error),
             })
         };
-        self.route(&route, serve_local, request).await
+        let response = self.route(&route, serve_local, request).await?;
+        if !write.leases.is_empty() {
+            self.confirm_leases(write, true).await;
+        }
+        Ok(response)
     }
 
     /// The error for the exhausted quota of `prefix`, or of the keyspace if that is `None`.

@@ -4399,7 +4399,7 @@ func (x *LeaseRevokeRequest) GetRequestId() *RequestId {
 
 type LeaseRevokeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Keys deleted in the lease's own range. Keys in other ranges are deleted afterwards.
+	// Keys that this request deleted. Other ranges may have deleted some on their own once the lease ended.
 	Deleted       uint64   `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	Revision      uint64   `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	Receipt       *Receipt `protobuf:"bytes,3,opt,name=receipt,proto3" json:"receipt,omitempty"`

@@ -146,8 +146,10 @@ impl Gateway {
             context: &write.context,
         };
         let serve_local = |group: Arc<Group>| async move { self.run_two_phase(&group, txn).await };
-        self.route(&route, serve_local, || forwarded_request(request, write))
-            .await
+        let resend = || forwarded_request(request, write);
+        let response = self.route(&route, serve_local, resend).await?;
+        self.confirm_leases(write, false).await;
+        Ok(response)
     }
 }
 

@@ -1,6 +1,6 @@
-//! The steps of cross-range transactions, cross-range linearizable reads and unique indexes. Each step runs
-//! on one range, normally on its leader, which may be local or remote. All steps are idempotent, so the
-//! caller resends one whose response is lost.
+//! The steps of operations that span ranges: transactions, linearizable reads, unique indexes, quotas, lease
+//! revocation and eviction. Each step runs on one range, normally on its leader, which may be local or remote.
+//! Steps on a leader are idempotent, so the caller resends one whose response is lost.
 
 use std::time::Duration;
 
@@ -255,6 +255,10 @@ impl Gateway {
             Step::Find(request) => {
                 let holders = self.find_local_holders(&group, request, deadline);
                 holders.await.map(Answer::Holders)
+            }
+            Step::EndLease(id) => {
+                let deleted = self.end_lease_locally(&group, LeaseId(id), deadline);
+                deleted.await.map(Answer::Deleted)
             }
             Step::Guard(guard) => {
                 let command = command_without_id(command::Operation::Guard(guard));

@@ -280,18 +280,34 @@ fn revoking_a_lease_deletes_keys_in_other_ranges() {
         assert_eq!(shown.keys.len(), 23);
         assert!(shown.keys.is_sorted());
         revoke(&world, "wide", granted.id).await.unwrap();
-        let since = Instant::now();
+        for key in keys.iter().filter(|key| *key != "k05") {
+            assert_eq!(world.value(0, "wide", key).await, None, "{key}");
+        }
         // A new lease with the same ID is a different lease: its keys are kept.
         grant(&world, "wide", granted.id, 60_000).await.unwrap();
         put_with_lease(&world, 1, "wide", "k07", granted.id)
             .await
             .unwrap();
-        for key in keys.iter().filter(|key| *key != "k05" && *key != "k07") {
-            let took = await_deleted(&world, "wide", key, since).await;
-            assert!(took <= GONE_WITHIN, "{key}: {took:?}");
-        }
+        tokio::time::sleep(GONE_WITHIN).await;
         assert_eq!(world.value(2, "wide", "k05").await.unwrap(), "free");
         assert!(world.value(2, "wide", "k07").await.is_some());
+    });
+}
+
+#[test]
+fn a_put_that_races_with_a_revocation_leaves_no_key() {
+    with_lease_keyspaces(47, |world| async move {
+        world.network.set_base_latency(Duration::from_millis(2));
+        for turn in 0..24 {
+            let lease = grant(&world, "wide", 0, 60_000).await.unwrap().id;
+            let key = format!("k{turn}");
+            let revoked = async {
+                tokio::time::sleep(Duration::from_millis(turn)).await;
+                revoke(&world, "wide", lease).await.unwrap();
+            };
+            let (put, ()) = tokio::join!(put_with_lease(&world, 1, "wide", &key, lease), revoked);
+            assert_eq!(world.value(0, "wide", &key).await, None, "{key}: {put:?}");
+        }
     });
 }
 

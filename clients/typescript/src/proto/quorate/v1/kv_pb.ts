@@ -2437,7 +2437,7 @@ export const LeaseRevokeRequestSchema: GenMessage<LeaseRevokeRequest> = /*@__PUR
  */
 export type LeaseRevokeResponse = Message<"quorate.v1.LeaseRevokeResponse"> & {
   /**
-   * Keys deleted in the lease's own range. Keys in other ranges are deleted afterwards.
+   * Keys that this request deleted. Other ranges may have deleted some on their own once the lease ended.
    *
    * @generated from field: uint64 deleted = 1;
    */
