@@ -15,9 +15,9 @@ use quorate_proto::v1;
 use quorate_raft::Group;
 use quorate_raft::machine::ApplyOutcome;
 use quorate_types::limits::RESPONSE_MAX_BYTES;
-use quorate_types::{Effect, Mode, Operation, Revision, boxed_future};
+use quorate_types::{Effect, Mode, Operation, ReadLevel, Revision, boxed_future};
 
-use self::two_phase::{CrossRangeTxn, forwarded_request, parts};
+use self::two_phase::{CrossRangeTxn, Part, forwarded_request, parts};
 use crate::gateway::Gateway;
 use crate::request::budget::is_omitted;
 use crate::request::context::Context;
@@ -29,6 +29,7 @@ use crate::request::validate;
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::RouteParams;
 use crate::strong::operations::{EncodedOperation, LeaseAttachment, check_puts_allowed, results};
+use crate::strong::session::consistency_of;
 use crate::strong::write::{CommittedWrite, Write};
 
 /// A transaction with encoded keys.
@@ -147,9 +148,48 @@ impl Gateway {
         };
         let serve_local = |group: Arc<Group>| async move { self.run_two_phase(&group, txn).await };
         let resend = || forwarded_request(request, write);
-        let response = self.route(&route, serve_local, resend).await?;
+        let missing = self.await_session_in_parts(keyspace, write, &all).await?;
+        let mut response = self.route(&route, serve_local, resend).await?;
+        if let Some(receipt) = &mut response.receipt {
+            receipt.session_missing = missing;
+        }
         self.confirm_leases(write, false).await;
         Ok(response)
+    }
+
+    /// Waits until the ranges of a transaction have committed the writes that its session has seen, by reading
+    /// a key of each. With `best_available`, describes the missing writes instead of failing.
+    #[boxed_future]
+    async fn await_session_in_parts(
+        &self,
+        keyspace: &KeyspaceView,
+        write: &Write<'_>,
+        parts: &[Part<'_>],
+    ) -> Result<String, GatewayError> {
+        let mut missing = String::new();
+        for part in parts {
+            if write.context.forwarded.is_some()
+                || write.session.required(part.range.id).dots.is_empty()
+            {
+                continue;
+            }
+            let key = part
+                .key
+                .slice(keyspace.options.partitioning.prefix_bytes()..);
+            let operation = Some(v1::operation::Operation::Get(v1::operation::Get { key }));
+            // Unlike a get, a batch waits for the writes of all keys of the range.
+            let request = v1::BatchRequest {
+                keyspace: keyspace.name.clone(),
+                operations: vec![v1::Operation { operation }],
+                consistency: Some(consistency_of(ReadLevel::Linearizable, &write.session)),
+                request_id: None,
+            };
+            let receipt = self.batch(request, write.context).await?.receipt;
+            if missing.is_empty() {
+                missing = receipt.unwrap_or_default().session_missing;
+            }
+        }
+        Ok(missing)
     }
 }
 

@@ -55,7 +55,7 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Part<'a> {
     pub(super) range: &'a RangeView,
     /// One of the transaction's keys in that range.
-    key: Bytes,
+    pub(super) key: Bytes,
     transaction: Transaction,
 }
 
@@ -109,6 +109,8 @@ impl CrossRangeTxn<'_> {
     fn tokens(&self, revision: Revision) -> Vec<Bytes> {
         let seen = SeenWrites {
             revision,
+            // The dots of absorbed values that it has read are known only by this revision.
+            is_coarse: self.is_mixed(),
             ..SeenWrites::default()
         };
         let others = self.others.iter();
@@ -190,7 +192,10 @@ impl Gateway {
             &txn.encoded.otherwise
         };
         let tokens = match write.session.has_token() {
-            true if txn.is_mixed() => self.mixed_session_tokens(txn, executed).await?,
+            true if txn.is_mixed() => {
+                let written = self.mixed_session_tokens(txn, executed).await?;
+                [written, txn.tokens(revision)].concat()
+            }
             true => txn.tokens(revision),
             false => Vec::new(),
         };
