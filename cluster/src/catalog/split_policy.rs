@@ -35,8 +35,8 @@ pub(crate) fn set_default_policy(next: &mut wire::Catalog, name: &str, options: 
 }
 
 impl CatalogView {
-    /// Whether the cluster splits a keyspace's large ranges now. A cache is not split, because each range
-    /// would evict keys at its equal share of the limit.
+    /// Whether the cluster splits a keyspace's large ranges now. A cache is not split, because its ranges
+    /// could not be merged once eviction has emptied them.
     pub fn splits_by_size(&self, keyspace: &KeyspaceView) -> bool {
         let is_supported = keyspace.options.mode != Mode::Eventual
             || self.cluster_version() >= EVENTUAL_SPLITS_VERSION && keyspace.evict_above_bytes == 0;

@@ -1,77 +1,77 @@
-//! Evicts keys to keep a cache keyspace within its size limit. When a range's keys and values exceed its
-//! share of the limit, its first reachable primary deletes the least recently written keys.
+//! Keeps a cache keyspace within its size limit. The keyspace's first reachable primary has all ranges
+//! measured, and if they exceed the limit together, has the least recently written keys deleted.
 //!
-//! Evictions are ordinary deletes with the causal context that was read, so a concurrent write survives.
+//! A range that cannot be measured counts as empty, so a failure evicts too little and never too much. The
+//! ranges' side is in `cache_scan`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::future::try_join_all;
+use futures::stream::{self, StreamExt};
 use quorate_cluster::catalog::RangeView;
-use quorate_eventual::{
-    EventualError, ScanRequest, SessionDots, SessionRequirement, WriteRequest, WriteRung,
-};
-use quorate_types::causal::{KeyState, Update};
-use quorate_types::{Ack, Author, Copies, RangeId, Task, Timestamp};
+use quorate_cluster::version::ONE_COPY_VERSION;
+use quorate_proto::internal::cache_scan::Cutoff;
+use quorate_proto::internal::transaction_answer::Answer;
+use quorate_proto::internal::transaction_step::Step;
+use quorate_proto::internal::{CacheScan, CacheScanResult};
+use quorate_types::{NodeId, RangeId, Task, Timestamp};
 use tokio::time::Instant;
 
 use crate::gateway::{Gateway, WeakGateway};
+use crate::request::errors::GatewayError;
+use crate::routing::leader::AttemptError;
 
 /// The minimum pause between two checks. After a long scan, the pause is `PAUSE_FACTOR` times the scan's
 /// duration.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const PAUSE_FACTOR: u32 = 4;
-/// Eviction shrinks a range to this percentage of its limit, so that the next eviction is not due
+/// Eviction shrinks a cache to this percentage of its limit, so that the next eviction is not due
 /// immediately.
 const TARGET_PERCENT: u128 = 90;
-/// Maximum number of keys read or deleted without yielding.
-const STEP_KEYS: usize = 256;
-const STEP_MAX_BYTES: usize = 1 << 20;
-const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Ages are rounded down to this many significant bits.
-const AGE_PRECISION_BITS: u32 = 7;
+/// Maximum number of ranges that are scanned at a time.
+const CONCURRENT_SCANS_MAX: usize = 4;
+/// Timeout of one step of a scan on another node.
+const REMOTE_STEP_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// One range of a cache and its share of the size limit, at one point in time.
-struct RangeBudget<'a> {
-    range: &'a RangeView,
-    max_bytes: u64,
-    /// The length of the prefix that precedes the user key in an encoded key.
-    prefix_bytes: usize,
+/// The size of a range, as one of its primaries has measured it.
+struct Measurement {
+    node: NodeId,
+    /// That replica's change count. The measurement is reused until the count changes.
+    changes: Option<u64>,
+    /// The time that the ages refer to.
     now: Timestamp,
+    bytes_by_age: BTreeMap<u64, u64>,
 }
 
-impl RangeBudget<'_> {
-    /// Returns the rounded time since a key's last write, in microseconds, and its size in bytes. `None` if
-    /// the key has no live value.
-    fn age_and_size(&self, key: &Bytes, state: &KeyState) -> Option<(u64, u64)> {
-        let values = || state.live().map(|(_, value)| value);
-        let age = self
-            .now
-            .0
-            .saturating_sub(values().map(|value| value.timestamp.0).max()?);
-        let shift = (u64::BITS - age.leading_zeros()).saturating_sub(AGE_PRECISION_BITS);
-        let bytes = values().map(|value| value.payload.len()).sum::<usize>() + key.len();
-        Some((
-            age >> shift << shift,
-            bytes.saturating_sub(self.prefix_bytes) as u64,
-        ))
-    }
+type Measurements = BTreeMap<RangeId, Measurement>;
 
-    /// Computes the eviction cutoff from the bytes per age: the age above which all keys are evicted, and the
-    /// bytes to evict at exactly that age. `None` if the range is within its limit.
-    fn cutoff(&self, by_age: &BTreeMap<u64, u64>) -> Option<(u64, u64)> {
-        let total: u64 = by_age.values().sum();
-        let target_bytes = (u128::from(self.max_bytes) * TARGET_PERCENT / 100) as u64;
-        let mut excess = (total > self.max_bytes).then(|| total - target_bytes)?;
-        for (age, bytes) in by_age.iter().rev() {
-            if excess <= *bytes {
-                return Some((*age, excess));
-            }
-            excess -= bytes;
-        }
-        None
+/// What each range must evict. Empty if the ranges are within `max_bytes` together.
+fn cutoffs(measured: &Measurements, max_bytes: u64) -> BTreeMap<RangeId, Cutoff> {
+    let total: u64 = measured
+        .values()
+        .flat_map(|it| it.bytes_by_age.values())
+        .sum();
+    let mut cutoffs = BTreeMap::new();
+    if total <= max_bytes {
+        return cutoffs;
     }
+    let mut oldest_first = Vec::new();
+    for (range, measurement) in measured {
+        for (age, bytes) in &measurement.bytes_by_age {
+            oldest_first.push((measurement.now.0.saturating_sub(*age), *range, *age, *bytes));
+        }
+    }
+    oldest_first.sort_unstable();
+    let mut excess = total - (u128::from(max_bytes) * TARGET_PERCENT / 100) as u64;
+    for (_, range, age, bytes) in oldest_first {
+        let bytes = bytes.min(excess);
+        cutoffs.insert(range, Cutoff { age, bytes });
+        excess -= bytes;
+        if excess == 0 {
+            break;
+        }
+    }
+    cutoffs
 }
 
 /// Runs eviction until the gateway is dropped.
@@ -79,8 +79,7 @@ pub(crate) async fn run(gateway: WeakGateway) {
     let Some(mut catalogs) = gateway.upgrade().map(|it| it.node().watch_catalog()) else {
         return;
     };
-    // For each range, its change count and size limit when it was last known to be within the limit.
-    let mut within_limit: BTreeMap<RangeId, (Option<u64>, u64)> = BTreeMap::new();
+    let mut latest = Measurements::new();
     loop {
         let has_cache =
             catalogs.wait_for(|it| it.keyspaces().iter().any(|it| it.evict_above_bytes > 0));
@@ -90,138 +89,169 @@ pub(crate) async fn run(gateway: WeakGateway) {
         let Some(gateway) = gateway.upgrade() else {
             return;
         };
-        let mut scan_time = Duration::ZERO;
-        let caches = catalog
-            .keyspaces()
-            .iter()
-            .filter(|it| it.evict_above_bytes > 0 && !it.is_closed());
-        let ranges = caches.flat_map(|it| it.ranges.iter().map(move |range| (it, range)));
-        let ranges: Vec<_> = ranges.collect();
-        for (keyspace, range) in ranges {
-            let budget = RangeBudget {
-                range,
-                max_bytes: keyspace.evict_above_bytes / keyspace.ranges.len() as u64,
-                prefix_bytes: keyspace.options.partitioning.prefix_bytes(),
-                now: gateway.node().now(),
+        let (mut earlier, mut scan_time) = (std::mem::take(&mut latest), Duration::ZERO);
+        for keyspace in catalog.keyspaces() {
+            if keyspace.evict_above_bytes == 0 || keyspace.is_closed() {
+                continue;
+            }
+            // Older nodes measure only for themselves, so each range then has an equal share of the limit.
+            let count = keyspace.ranges.len().max(1);
+            let shares = if catalog.cluster_version() >= ONE_COPY_VERSION {
+                1
+            } else {
+                count
             };
-            let mut replicas = range.replicas.iter().copied();
-            if replicas.find(|it| gateway.node().peer_reachable(*it)) != Some(gateway.node_id()) {
-                continue;
+            for ranges in keyspace.ranges.chunks(count / shares) {
+                let coordinator = ranges
+                    .iter()
+                    .find_map(|range| gateway.first_reachable(range));
+                if coordinator != Some(gateway.node_id()) {
+                    continue;
+                }
+                let started = Instant::now();
+                let measured = gateway.measure_all(ranges, &mut earlier).await;
+                scan_time += started.elapsed();
+                gateway
+                    .evict(
+                        ranges,
+                        &measured,
+                        keyspace.evict_above_bytes / shares as u64,
+                    )
+                    .await;
+                latest.extend(measured);
             }
-            let now = (gateway.eventual().changes(range.id), budget.max_bytes);
-            if within_limit.get(&range.id) == Some(&now) {
-                continue;
-            }
-            // A replica that is still being filled scans another one, whose changes it does not count.
-            let is_filled = gateway.eventual().is_filled(range.id);
-            let error = gateway.evict(&budget, &mut scan_time).await.err();
-            if error.is_none() && is_filled {
-                within_limit.insert(range.id, now);
-            }
-            let error = error.map(|error| error.to_string());
-            gateway.node().record_task(Task::Eviction, range.id, error);
         }
-        within_limit.retain(|range, _| catalog.serves(*range));
         drop(gateway);
         tokio::time::sleep(CHECK_INTERVAL.max(scan_time * PAUSE_FACTOR)).await;
     }
 }
 
 impl Gateway {
-    /// Evicts keys if the range exceeds its limit. Adds the time spent measuring the range to `scan_time`.
-    async fn evict(
-        &self,
-        budget: &RangeBudget<'_>,
-        scan_time: &mut Duration,
-    ) -> Result<(), EventualError> {
-        let (started, mut by_age) = (Instant::now(), BTreeMap::new());
-        let mut next = Some(budget.range.interval.start.clone());
-        while let Some(rows) = self.next_rows(budget.range, &mut next).await? {
-            for (age, bytes) in rows
-                .iter()
-                .filter_map(|(key, state)| budget.age_and_size(key, state))
-            {
-                *by_age.entry(age).or_default() += bytes;
+    fn first_reachable(&self, range: &RangeView) -> Option<NodeId> {
+        let mut replicas = range.replicas.iter().copied();
+        replicas.find(|node| self.node().peer_reachable(*node))
+    }
+
+    /// Measures the ranges that respond. Takes those that have not changed from `earlier`.
+    async fn measure_all(&self, ranges: &[RangeView], earlier: &mut Measurements) -> Measurements {
+        let mut scans = Vec::with_capacity(ranges.len());
+        for range in ranges {
+            if let Some(node) = self.first_reachable(range) {
+                let earlier = earlier.remove(&range.id).filter(|it| it.node == node);
+                scans.push(async move { (range.id, self.measure(node, range, earlier).await) });
             }
         }
-        *scan_time += started.elapsed();
-        let Some((cutoff, mut left_bytes)) = budget.cutoff(&by_age) else {
-            return Ok(());
-        };
-        next = Some(budget.range.interval.start.clone());
-        while let Some(mut rows) = self.next_rows(budget.range, &mut next).await? {
-            rows.retain(|(key, state)| match budget.age_and_size(key, state) {
-                Some((age, bytes)) if age == cutoff && left_bytes > 0 => {
-                    left_bytes = left_bytes.saturating_sub(bytes);
-                    true
+        let mut scans = stream::iter(scans).buffer_unordered(CONCURRENT_SCANS_MAX);
+        let mut measured = Measurements::new();
+        while let Some((range, result)) = scans.next().await {
+            match result {
+                Ok(measurement) => _ = measured.insert(range, measurement),
+                Err(error) => {
+                    self.node()
+                        .record_task(Task::Eviction, range, Some(error.to_string()))
                 }
-                measured => measured.is_some_and(|(age, _)| age > cutoff),
-            });
-            metrics::counter!("quorate_keys_evicted_total").increment(rows.len() as u64);
-            let mut deletes = Vec::with_capacity(rows.len());
-            for (key, state) in rows {
-                deletes.push(self.delete_with_context(budget.range.id, key, state));
             }
-            try_join_all(deletes).await?;
         }
-        Ok(())
+        measured
     }
 
-    /// Reads the next page of keys from this node's replica. Returns `None` after the last page.
-    async fn next_rows(
+    async fn measure(
         &self,
+        node: NodeId,
         range: &RangeView,
-        next: &mut Option<Bytes>,
-    ) -> Result<Option<Vec<(Bytes, KeyState)>>, EventualError> {
-        let Some(start) = next.take() else {
-            return Ok(None);
+        earlier: Option<Measurement>,
+    ) -> Result<Measurement, GatewayError> {
+        let now = self.node().now();
+        let scan = CacheScan {
+            start: range.interval.start.clone(),
+            now: now.0,
+            known_changes: earlier.as_ref().and_then(|it| it.changes),
+            cutoff: None,
         };
-        tokio::task::yield_now().await;
-        let page = self.eventual().scan(ScanRequest {
-            range: range.id,
-            start,
-            end: Bytes::new(),
-            reverse: false,
-            rows_max: STEP_KEYS,
-            bytes_max: STEP_MAX_BYTES,
-            copies: Copies::One,
-            wanted: SessionRequirement::default(),
-            deadline: Instant::now() + STEP_TIMEOUT,
-        });
-        let page = page.await?;
-        *next = page.resume;
-        Ok(Some(page.rows))
+        let CacheScanResult {
+            changes,
+            bytes_by_age,
+            ..
+        } = self.scan_to_end(node, range.id, scan).await?;
+        let unchanged = earlier.filter(|it| changes.is_some() && it.changes == changes);
+        Ok(unchanged.unwrap_or(Measurement {
+            node,
+            changes,
+            now,
+            bytes_by_age,
+        }))
     }
 
-    async fn delete_with_context(
+    /// Evicts keys if the measured ranges exceed `max_bytes` together.
+    async fn evict(&self, ranges: &[RangeView], measured: &Measurements, max_bytes: u64) {
+        let mut cutoffs = cutoffs(measured, max_bytes);
+        let mut scans = Vec::with_capacity(ranges.len());
+        for range in ranges {
+            let Some(measurement) = measured.get(&range.id) else {
+                continue;
+            };
+            let scan = CacheScan {
+                start: range.interval.start.clone(),
+                now: measurement.now.0,
+                known_changes: None,
+                cutoff: cutoffs.remove(&range.id),
+            };
+            scans.push(async move {
+                let mut error = None;
+                if scan.cutoff.is_some() {
+                    error = self
+                        .scan_to_end(measurement.node, range.id, scan)
+                        .await
+                        .err();
+                }
+                self.node()
+                    .record_task(Task::Eviction, range.id, error.map(|it| it.to_string()));
+            });
+        }
+        stream::iter(scans)
+            .buffer_unordered(CONCURRENT_SCANS_MAX)
+            .collect::<()>()
+            .await;
+    }
+
+    /// Runs all steps of a scan on one node, and adds up their results.
+    async fn scan_to_end(
         &self,
+        node: NodeId,
         range: RangeId,
-        key: Bytes,
-        state: KeyState,
-    ) -> Result<(), EventualError> {
-        let rung = |copies| WriteRung {
-            copies,
-            strict: true,
-            ack: Ack::Memory,
-            deadline: Instant::now() + STEP_TIMEOUT,
-        };
-        let request = WriteRequest {
-            range,
-            key,
-            update: Update::Delete,
-            seen: Some(state.context().clone()),
-            session: SessionDots::default(),
-            sent_at: None,
-            is_retry: false,
-            expiry: None,
-            timestamp: self.node().clock(),
-            author: Author::NONE,
-            request_id: None,
-            digest: 0,
-            strong: Vec::new(),
-            // Wait for a quorum if there is one, so that eviction does not outpace the other replicas.
-            rungs: vec![rung(Copies::Quorum), rung(Copies::One)],
-        };
-        self.eventual().write(&request).await.map(drop)
+        scan: CacheScan,
+    ) -> Result<CacheScanResult, GatewayError> {
+        let mut total = self.scan_step(node, range, scan).await?;
+        while let Some(scan) = total.next.take() {
+            let result = self.scan_step(node, range, scan).await?;
+            for (age, bytes) in result.bytes_by_age {
+                *total.bytes_by_age.entry(age).or_default() += bytes;
+            }
+            total.next = result.next;
+        }
+        Ok(total)
+    }
+
+    async fn scan_step(
+        &self,
+        node: NodeId,
+        range: RangeId,
+        scan: CacheScan,
+    ) -> Result<CacheScanResult, GatewayError> {
+        if node == self.node_id() {
+            return self.scan_cache(range, scan).await;
+        }
+        let (step, now) = (Step::CacheScan(scan), Instant::now());
+        match self
+            .run_remote_step(node, range, &step, now, now + REMOTE_STEP_TIMEOUT)
+            .await
+        {
+            Ok(Answer::CacheScanned(result)) => Ok(result),
+            Ok(_) => Err(GatewayError::internal(
+                "unexpected response to a cache scan",
+            )),
+            Err(AttemptError::Rejected(error)) => Err(error),
+            Err(_) => Err(GatewayError::TimedOut),
+        }
     }
 }

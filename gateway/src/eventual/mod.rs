@@ -1,6 +1,7 @@
 //! Requests to the eventual store: chooses the coordinator, builds the client's response, and encodes and
 //! decodes causal contexts. Storage, replication and merging are in `quorate_eventual`.
 
+mod cache_scan;
 pub(crate) mod converge;
 pub(crate) mod key_view;
 pub(crate) mod ladder;

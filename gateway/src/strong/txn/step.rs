@@ -121,7 +121,8 @@ impl Gateway {
         }
     }
 
-    async fn run_remote_step(
+    /// Sends a step to another node, once.
+    pub(crate) async fn run_remote_step(
         &self,
         node: NodeId,
         range: RangeId,
@@ -260,6 +261,12 @@ impl Gateway {
                 let deleted = self.end_lease_locally(&group, LeaseId(id), deadline);
                 deleted.await.map(Answer::Deleted)
             }
+            Step::CacheScan(scan) => {
+                let scanned = self.scan_cache(range, scan).await;
+                scanned
+                    .map(Answer::CacheScanned)
+                    .map_err(AttemptError::Rejected)
+            }
             Step::Guard(guard) => {
                 let command = command_without_id(command::Operation::Guard(guard));
                 group.propose(command, deadline).await?;
@@ -351,6 +358,7 @@ fn needs_leader(step: &Step) -> bool {
     match step {
         Step::Mark(mark) => mark.pause_id != 0,
         Step::Verify(verify) => verify.pause_id != 0,
+        Step::CacheScan(_) => false,
         _ => true,
     }
 }

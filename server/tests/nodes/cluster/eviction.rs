@@ -5,7 +5,8 @@ use std::time::Duration;
 use quorate_proto::v1;
 use tokio::time::Instant;
 
-use crate::cluster::world::{TIMEOUT, TestCluster, at_level, hashed, level, put, with_cluster};
+use crate::cluster::splits::split;
+use crate::cluster::world::{TIMEOUT, TestCluster, at_level, level, put, with_cluster};
 
 const MAX_BYTES: u64 = 10_000;
 /// Size of one key plus its value.
@@ -34,12 +35,21 @@ async fn fill(world: &TestCluster, numbers: impl IntoIterator<Item = usize>) {
 
 #[test]
 fn the_oldest_keys_are_evicted_even_with_a_node_isolated() {
+    check_eviction(&[]);
+}
+
+#[test]
+fn the_limit_and_the_order_apply_to_all_ranges_together() {
+    check_eviction(&["0020", "0120", "a", "b"]);
+}
+
+fn check_eviction(split_keys: &[&str]) {
     with_cluster(97, |world| async move {
         let create = |mode: &str| v1::CreateKeyspaceRequest {
             name: "cache".to_owned(),
             options: Some(v1::KeyspaceOptions {
                 mode: mode.to_owned(),
-                ..hashed(1)
+                ..v1::KeyspaceOptions::default()
             }),
             evict_above_bytes: Some(MAX_BYTES),
             ..v1::CreateKeyspaceRequest::default()
@@ -50,6 +60,9 @@ fn the_oldest_keys_are_evicted_even_with_a_node_isolated() {
         assert!(refused.to_string().contains("eventual"), "{refused}");
         try_create("eventual").await.unwrap();
         world.await_catalog("cache").await;
+        for key in split_keys {
+            split(&world, "cache", key).await;
+        }
 
         fill(&world, 0..100).await;
         assert_eq!(keys(&world).await.len() as u64, MAX_BYTES / ROW_BYTES);
