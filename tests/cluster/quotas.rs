@@ -34,7 +34,7 @@ async fn prefix_quota_is_enforced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quota_merges_a_split_keyspace_and_counts_all_its_keys() {
+async fn a_quota_counts_the_keys_of_all_ranges() {
     let cluster = Cluster::start(3).await;
     cluster.expect_line(0, "upgrade finish").await;
     cluster
@@ -59,17 +59,20 @@ async fn a_quota_merges_a_split_keyspace_and_counts_all_its_keys() {
         // Replacing a value is allowed at the limit.
         run(0, &format!("put app/a {value}")).await;
         run(1, &format!("put app/d {value}")).await;
-        run(2, "range split app/b").await;
+        run(0, "range split app/d").await;
+        run(1, &format!("put app/d {value}")).await;
         assert_eq!(run(0, "get app/c").await.text(), value);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quota_that_waits_for_merges_is_shown_and_can_be_dropped() {
+async fn a_split_keyspace_gets_a_quota_while_a_node_is_down() {
     let mut cluster = Cluster::start(3).await;
     cluster.expect_line(0, "upgrade finish").await;
     cluster.expect_line(0, "range split app/m").await;
-    // The merge needs this node.
+    for line in ["put app/a 1", "put app/z 1"] {
+        cluster.expect_line(0, line).await;
+    }
     cluster.node(3).kill();
     let quota = PrefixQuota {
         max_keys: 1,
@@ -89,7 +92,7 @@ async fn a_quota_that_waits_for_merges_is_shown_and_can_be_dropped() {
     .await;
     wait_until("the quota to be shown", READY_TIMEOUT, async || {
         let shown = cluster.run(&["config", "quota", "show", "app"]).await;
-        shown.code == 0 && shown.stderr.contains("waits for a range merge")
+        shown.code == 0 && shown.text().contains("2 of 1")
     })
     .await;
     wait_until("the quota to be dropped", READY_TIMEOUT, async || {

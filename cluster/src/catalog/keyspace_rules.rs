@@ -110,7 +110,7 @@ fn violations(view: &CatalogView, keyspace: &KeyspaceView) -> Vec<CatalogError> 
             format!("{problem} automatically: {reason}; use --split by-hand"),
         );
     }
-    if let Some(reason) = fixed_ranges_reason(options) {
+    if let Some(reason) = fixed_ranges_reason(view.wire(), options) {
         let separator = &keyspace.colocation_separator;
         if !separator.is_empty() {
             add(
@@ -121,13 +121,17 @@ fn violations(view: &CatalogView, keyspace: &KeyspaceView) -> Vec<CatalogError> 
     }
     let is_split =
         options.partitioning == Partitioning::Ordered && keyspace.all_ranges().count() > 1;
-    if is_split && has_quota(options) && !view.is_merging_for_quota(keyspace) {
+    if is_split
+        && has_quota(options)
+        && !view.shares_quotas(keyspace)
+        && !view.is_merging_for_quota(keyspace)
+    {
         add(
             "options",
             format!(
-                "keyspace `{name}` has been split, and a quota requires a single range; first join its \
-                 ranges with `quorate range merge` (with --split auto, the cluster merges up to \
-                 {QUOTA_MERGE_RANGES_MAX} itself)"
+                "keyspace `{name}` has been split, and a quota requires a single range until \
+                 `quorate upgrade finish`; run that, or `quorate range merge` (with --split auto, the \
+                 cluster merges up to {QUOTA_MERGE_RANGES_MAX} itself)"
             ),
         );
     }
@@ -256,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn keyspace_that_is_split_by_hand_cannot_get_a_quota() {
+    fn keyspace_that_is_split_by_hand_cannot_get_a_quota_before_version_10() {
         let strong = in_mode(Mode::Strong);
         let by_hand = Settings {
             splitting: Some(Splitting::ByHand),

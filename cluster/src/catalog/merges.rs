@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{CatalogRange, FormerRange, RangeMerge};
-use quorate_types::{KeyInterval, Mode, NodeId, RangeId};
+use quorate_types::{KeyInterval, KeyspaceOptions, Mode, NodeId, RangeId};
 
 use crate::catalog::splits::{
     check_can_split_or_merge, check_no_pending_move, check_not_changing, fixed_ranges_reason,
@@ -54,10 +54,12 @@ pub fn with_merge(
     let is_for_quota = view
         .keyspace(&existing.name)
         .is_some_and(|it| view.is_merging_for_quota(it));
-    let reason_against = if is_for_quota {
-        unsupported_reason
-    } else {
-        fixed_ranges_reason
+    let reason_against = |options: &KeyspaceOptions| {
+        if is_for_quota {
+            unsupported_reason(options)
+        } else {
+            fixed_ranges_reason(base, options)
+        }
     };
     match check_can_split_or_merge(existing, "merged", reason_against)?.mode {
         Mode::Strong => {}

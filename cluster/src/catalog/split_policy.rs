@@ -1,13 +1,13 @@
 //! Which keyspaces the cluster splits automatically, and how that combines with quotas. No I/O.
 //!
-//! A quota is enforced by one range's log. A keyspace with policy `auto` is therefore not split while it has a
-//! quota, and is merged back into one range if it gets one later.
+//! Before cluster version 10, a quota is enforced by one range's log. A keyspace with policy `auto` is then not
+//! split while it has a quota, and is merged back into one range if it gets one later.
 
 use quorate_proto::internal as wire;
 use quorate_types::{KeyspaceOptions, Mode, Splitting};
 
 use crate::catalog::splits::{has_quota, unsupported_reason};
-use crate::catalog::version::{DEFAULT_SPLITS_VERSION, EVENTUAL_SPLITS_VERSION};
+use crate::catalog::version::{DEFAULT_SPLITS_VERSION, EVENTUAL_SPLITS_VERSION, ONE_COPY_VERSION};
 use crate::catalog::{CatalogView, KeyspaceView};
 
 /// The stored policy of a keyspace that is `auto` by default. Earlier releases read it as `by-hand`.
@@ -42,7 +42,7 @@ impl CatalogView {
             || self.cluster_version() >= EVENTUAL_SPLITS_VERSION && keyspace.evict_above_bytes == 0;
         keyspace.splitting == Splitting::Auto
             && is_supported
-            && !has_quota(&keyspace.options)
+            && (!has_quota(&keyspace.options) || self.shares_quotas(keyspace))
             && (!keyspace.is_auto_by_default || self.cluster_version() >= DEFAULT_SPLITS_VERSION)
     }
 
@@ -58,9 +58,17 @@ impl CatalogView {
             && (has_spare_node || !keyspace.is_auto_by_default)
     }
 
+    /// Whether a keyspace's quotas limit the sum of all its ranges, however many there are.
+    pub fn shares_quotas(&self, keyspace: &KeyspaceView) -> bool {
+        keyspace.supports_splits() && self.cluster_version() >= ONE_COPY_VERSION
+    }
+
     /// Whether a keyspace's ranges are being merged into one for its quotas, which are not enforced until then.
     pub fn is_merging_for_quota(&self, keyspace: &KeyspaceView) -> bool {
-        if keyspace.splitting != Splitting::Auto || !has_quota(&keyspace.options) {
+        if keyspace.splitting != Splitting::Auto
+            || !has_quota(&keyspace.options)
+            || self.shares_quotas(keyspace)
+        {
             return false;
         }
         // The ranges that remain after the splits and merges in progress.
@@ -176,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_merges_a_limited_number_of_ranges() {
+    fn a_quota_merges_a_limited_number_of_ranges_in_version_9() {
         let mut base = create(&KeyspaceOptions::default(), None);
         let limited = KeyspaceOptions {
             quota_bytes: Some(9),

@@ -21,7 +21,9 @@ use quorate_types::{
 
 use crate::catalog::colocation::check_split_key;
 use crate::catalog::merges::{interval, parts_within};
-use crate::catalog::version::{ClusterVersion, EVENTUAL_SPLITS_VERSION, require_version};
+use crate::catalog::version::{
+    ClusterVersion, EVENTUAL_SPLITS_VERSION, ONE_COPY_VERSION, require_version, version_of,
+};
 use crate::catalog::{CatalogError, CatalogView, KeyspaceView, RANGES_MAX, RangeView, next_epoch};
 
 /// From this cluster version on, all nodes support splits.
@@ -151,13 +153,16 @@ pub(crate) fn check_not_changing(base: &wire::Catalog, range: RangeId) -> Result
     }
 }
 
-/// Whether a quota is set. A quota cannot be divided evenly among ordered ranges.
+/// Whether a quota is set.
 pub(crate) fn has_quota(options: &KeyspaceOptions) -> bool {
     options.quota_bytes.is_some() || !options.quotas.is_empty()
 }
 
 /// Rejects a keyspace whose ranges cannot be split, with the reason.
-fn check_can_split(keyspace: &CatalogKeyspace) -> Result<KeyspaceOptions, CatalogError> {
+fn check_can_split(
+    base: &wire::Catalog,
+    keyspace: &CatalogKeyspace,
+) -> Result<KeyspaceOptions, CatalogError> {
     let name = &keyspace.name;
     if keyspace.split == Splitting::Never.as_str() {
         let reason = format!(
@@ -166,7 +171,9 @@ fn check_can_split(keyspace: &CatalogKeyspace) -> Result<KeyspaceOptions, Catalo
         );
         return Err(refused(reason));
     }
-    check_can_split_or_merge(keyspace, "split", fixed_ranges_reason)
+    check_can_split_or_merge(keyspace, "split", |options| {
+        fixed_ranges_reason(base, options)
+    })
 }
 
 /// Returns a keyspace's options, or rejects it if `reason_against` gives a reason for them.
@@ -174,7 +181,7 @@ fn check_can_split(keyspace: &CatalogKeyspace) -> Result<KeyspaceOptions, Catalo
 pub(crate) fn check_can_split_or_merge(
     keyspace: &CatalogKeyspace,
     operation: &str,
-    reason_against: fn(&KeyspaceOptions) -> Option<&'static str>,
+    reason_against: impl Fn(&KeyspaceOptions) -> Option<&'static str>,
 ) -> Result<KeyspaceOptions, CatalogError> {
     let options = keyspace.options.clone().unwrap_or_default();
     let options = from_wire(&options, KeyspaceOptions::default())?;
@@ -185,8 +192,13 @@ pub(crate) fn check_can_split_or_merge(
 }
 
 /// Why the ranges of a keyspace with these options can be neither split nor merged, if that is so.
-pub(crate) fn fixed_ranges_reason(options: &KeyspaceOptions) -> Option<&'static str> {
-    let quota = has_quota(options).then_some("it has a quota, which requires a single range");
+pub(crate) fn fixed_ranges_reason(
+    base: &wire::Catalog,
+    options: &KeyspaceOptions,
+) -> Option<&'static str> {
+    let is_fixed = has_quota(options) && version_of(base) < ONE_COPY_VERSION;
+    let quota =
+        is_fixed.then_some("its quota requires a single range until `quorate upgrade finish`");
     unsupported_reason(options).or(quota)
 }
 
@@ -233,7 +245,9 @@ pub fn set_splitting(
     let keyspace = keyspace.ok_or_else(missing)?;
     keyspace.split = splitting.to_string();
     if is_planted(Bug::AlterBreaksRestore) && splitting == Splitting::Auto {
-        check_can_split_or_merge(keyspace, "split", fixed_ranges_reason)?;
+        check_can_split_or_merge(keyspace, "split", |options| {
+            unsupported_reason(options).or(has_quota(options).then_some("it has a quota"))
+        })?;
     }
     Ok(())
 }
@@ -282,7 +296,7 @@ pub fn with_split(
     let mut keyspaces = next.keyspaces.iter();
     let keyspace = keyspaces.find(|one| one.id == parent.keyspace);
     let keyspace = keyspace.ok_or_else(missing)?;
-    let options = check_can_split(keyspace)?;
+    let options = check_can_split(base, keyspace)?;
     check_split_key(&keyspace.together, at)?;
     match options.mode {
         Mode::Strong => {}

@@ -15,6 +15,7 @@ pub(crate) mod read;
 pub(crate) mod read_point;
 pub(crate) mod scan;
 pub(crate) mod session;
+mod shared_quota;
 pub(crate) mod surplus;
 pub(crate) mod txn;
 pub(crate) mod unique;

@@ -138,6 +138,7 @@ impl Gateway {
             | ApplyOutcome::Refused(
                 ApplyRefusal::QuotaExceeded
                 | ApplyRefusal::PrefixFull(_)
+                | ApplyRefusal::SharedQuotaExceeded(_)
                 | ApplyRefusal::LeaseNotFound
                 | ApplyRefusal::Reserved
                 | ApplyRefusal::AttemptExpired

@@ -1,4 +1,5 @@
-//! Checks a write against its keyspace's unique indexes, on the leader that proposes it.
+//! Checks a write against its keyspace's unique indexes, on the leader that proposes it. The same attempt
+//! checks it against the quotas of a split keyspace (`shared_quota`).
 //!
 //! The leader publishes the write's claims (`quorate_raft::Claim`), and asks the leaders of all ranges
 //! whether other keys have or claim these terms. If a key has one, the log rejects the write. If another
@@ -36,6 +37,7 @@ use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
 use crate::routing::leader::AttemptError;
 use crate::strong::scan::RANGE_CONCURRENCY_MAX;
+use crate::strong::shared_quota::{QuotaRequest, has_shared_quotas};
 
 /// Maximum initial backoff after a conflict with another write's claim. It doubles with each retry.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(2);
@@ -86,6 +88,15 @@ impl BranchWrites {
                 transaction_operation::Operation::Get(_) => {}
             }
         }
+    }
+
+    /// Whether either list puts a key with this encoded prefix.
+    fn puts_under(&self, prefix: &Bytes) -> bool {
+        self.0.iter().any(|list| {
+            list.range(prefix.clone()..)
+                .take_while(|(key, _)| key.starts_with(prefix))
+                .any(|(_, value)| value.is_some())
+        })
     }
 
     /// The terms that the lists add to unique indexes.
@@ -184,6 +195,12 @@ pub(crate) fn is_unchecked(proposed: &CommittedProposal) -> bool {
 }
 
 impl Gateway {
+    /// Whether a range's puts must be checked against other ranges before they are proposed.
+    pub(crate) fn needs_check(&self, group: &Group) -> bool {
+        group.applied().guard != 0
+            || group.has_quotas() && has_shared_quotas(&self.node().catalog(), group)
+    }
+
     /// Checks and proposes a single-range write, and retries until the log accepts the check as valid.
     #[boxed_future]
     pub(crate) async fn propose_checked(
@@ -259,6 +276,29 @@ impl Gateway {
             };
             claimed = Some(published);
         }
+        let limits = group.quota_limits(|prefix| writes.puts_under(prefix));
+        let mut quota_claim = None;
+        if let Some(operation) = &command.operation
+            && !limits.is_empty()
+            && has_shared_quotas(&catalog, group)
+        {
+            let mut claim = group
+                .claim_quota()
+                .ok_or(AttemptError::Redirect { hint: None })?;
+            let request = QuotaRequest {
+                keyspace,
+                group,
+                operation,
+                limits,
+                deadline,
+            };
+            check.quota = self.check_quotas(&request, &mut claim).await?;
+            if check.quota.is_none() {
+                return Ok(None);
+            }
+            claim.set_in_flight(true);
+            quota_claim = Some(claim);
+        }
         command.checked = Some(Box::new(UniqueCheck { guard, ..check }));
         claimed
             .iter_mut()
@@ -268,6 +308,9 @@ impl Gateway {
         claimed
             .iter_mut()
             .for_each(|found| found.set_in_flight(is_unknown));
+        if let Some(claim) = &mut quota_claim {
+            claim.set_in_flight(is_unknown);
+        }
         Ok(Some(proposed?).filter(|proposed| !is_unchecked(proposed)))
     }
 

@@ -8,7 +8,7 @@ use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_eventual::EventualError;
 use quorate_proto::internal::{self, Command, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
-use quorate_raft::machine::{ApplyOutcome, ApplyRefusal, PrefixFull};
+use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
 use quorate_raft::{CommittedProposal, Group, ProposeError};
 use quorate_types::causal::WriteError;
 use quorate_types::limits::{LEASE_KEYS_MAX, LEASES_MAX};
@@ -171,7 +171,7 @@ impl Gateway {
             };
             let command = || write.command(planted_bugs::compare_before_log(&group, operation()));
             let mut proposed = None;
-            if group.applied().guard == 0 {
+            if !self.needs_check(&group) {
                 proposed = match group.propose(command(), until).await {
                     Err(ProposeError::Unknown) if is_planted(Bug::UnknownAsFailed) => {
                         let failed = planted_bugs::report_unknown_as_refused(write.range.id);
@@ -203,13 +203,16 @@ impl Gateway {
         Ok(response)
     }
 
-    /// The error for the exhausted quota of `prefix`, or of the keyspace if that is `None`.
-    fn quota_exceeded(&self, range: RangeId, prefix: Option<&PrefixFull>) -> GatewayError {
+    /// The error for the exhausted quota that `message` describes, or of the keyspace if that is `None`.
+    fn quota_exceeded(&self, range: RangeId, message: Option<String>) -> GatewayError {
         let catalog = self.node().catalog();
         let keyspace = catalog.range(range).map(|(keyspace, _)| keyspace);
         let keyspace_name = keyspace.map_or(String::new(), |k| k.name.clone());
-        let message = match (prefix, keyspace.and_then(|k| k.options.quota_bytes)) {
-            (Some(full), _) => prefix_quota_message(full),
+        let message = match (message, keyspace.and_then(|k| k.options.quota_bytes)) {
+            (Some(message), _) => message,
+            (None, Some(quota)) if keyspace.is_some_and(KeyspaceView::supports_splits) => {
+                format!("the quota of keyspace `{keyspace_name}` is used up: {quota} bytes")
+            }
             (None, Some(quota)) => format!(
                 "the quota of keyspace `{keyspace_name}` is used up: {quota} bytes, divided evenly among its ranges"
             ),
@@ -231,7 +234,12 @@ impl Gateway {
     ) -> Option<GatewayError> {
         Some(match refusal {
             ApplyRefusal::QuotaExceeded => self.quota_exceeded(range, None),
-            ApplyRefusal::PrefixFull(full) => self.quota_exceeded(range, Some(full)),
+            ApplyRefusal::PrefixFull(full) => {
+                self.quota_exceeded(range, Some(prefix_quota_message(full)))
+            }
+            ApplyRefusal::SharedQuotaExceeded(message) => {
+                self.quota_exceeded(range, Some(message.clone()))
+            }
             ApplyRefusal::LeaseNotFound => GatewayError::LeaseNotFound {
                 ids: leases.to_vec(),
             },

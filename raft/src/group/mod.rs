@@ -17,6 +17,7 @@ pub(crate) mod load;
 pub(crate) mod membership;
 pub(crate) mod new_quotas;
 pub(crate) mod proposals;
+pub(crate) mod quota_claims;
 pub(crate) mod read_index;
 pub(crate) mod read_lease;
 pub(crate) mod rebalance_state;
@@ -227,6 +228,7 @@ pub struct Group {
     pub(crate) queue: ReservationQueue,
     /// Unique index terms claimed by in-flight writes.
     pub(crate) claims: Claims,
+    pub(crate) quota_claims: Mutex<quota_claims::QuotaClaims>,
     pub(crate) backlog: Arc<WriteThrottle>,
     /// The lease timer's time origin.
     pub(crate) opened_at: Instant,

@@ -19,6 +19,7 @@ pub(crate) mod plain_store;
 mod quota;
 pub(crate) mod read_lease;
 mod restore;
+pub(crate) mod shared_quota;
 mod store;
 mod successors;
 pub mod transactions;

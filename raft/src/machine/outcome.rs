@@ -82,6 +82,8 @@ pub enum ApplyRefusal {
     QuotaExceeded,
     /// A prefix's quota would be exceeded. The request ID is closed.
     PrefixFull(Box<PrefixFull>),
+    /// A quota that several ranges share would be exceeded, as the message describes. The request ID is closed.
+    SharedQuotaExceeded(String),
     /// Its lease does not exist. The request ID is closed.
     LeaseNotFound,
     /// Its lease already has the maximum number of keys. The request ID is closed.
@@ -94,8 +96,8 @@ pub enum ApplyRefusal {
     Reserved,
     /// Its cross-range transaction attempt has expired or finished.
     AttemptExpired,
-    /// Its check against the keyspace's unique indexes is missing or has expired. The write should be
-    /// retried.
+    /// Its check against the keyspace's unique indexes or shared quotas is missing or has expired. The write
+    /// should be retried.
     Unchecked,
     /// Another key has one of its terms in a unique index, as the message describes. The request ID is
     /// closed.

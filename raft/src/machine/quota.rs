@@ -1,6 +1,7 @@
 //! Quotas: limits on the live keys and values of a range or a key prefix. Usage is counted only while a quota
 //! is set. Counting starts with a scan at the log position that sets the quota, so all replicas agree. Each
-//! write is checked in log order, so two writers at the limit cannot both succeed.
+//! write is checked in log order, so two writers at the limit cannot both succeed. If a keyspace has been
+//! split, its leaders also check the sum of all ranges (`shared_quota`).
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -44,7 +45,7 @@ impl Usage {
 }
 
 /// The size of each key plus its value, or `None` if the key does not exist.
-type Sizes = BTreeMap<Bytes, Option<u64>>;
+pub(super) type Sizes = BTreeMap<Bytes, Option<u64>>;
 
 /// The sizes of the keys that an operation touches, before it is applied.
 pub(super) struct TouchedKeys {
@@ -374,12 +375,12 @@ fn check_prefix_limits(
     })
 }
 
-fn size(key: &Bytes, value: &Bytes) -> Option<u64> {
+pub(super) fn size(key: &Bytes, value: &Bytes) -> Option<u64> {
     Some((key.len() + value.len()) as u64)
 }
 
 /// Updates `sizes` to the state after a list of operations.
-fn simulate(sizes: &mut Sizes, operations: &[TransactionOperation]) {
+pub(super) fn simulate(sizes: &mut Sizes, operations: &[TransactionOperation]) {
     for operation in operations {
         match operation.operation.as_ref() {
             Some(transaction_operation::Operation::Put(write)) => {

@@ -132,6 +132,11 @@ impl Transactions {
         all.map(|(attempt, item)| (*attempt, &item.home, Revision(item.revision)))
     }
 
+    /// The prepared parts.
+    pub(super) fn parts(&self) -> &BTreeMap<Attempt, Reservation> {
+        &self.reserved
+    }
+
     /// Whether an attempt has reserved keys here.
     pub fn has_reserved(&self, attempt: Attempt) -> bool {
         self.reserved.contains_key(&attempt)

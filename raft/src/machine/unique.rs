@@ -12,7 +12,7 @@ use quorate_proto::internal::{
 use quorate_storage::engine::EngineError;
 
 use super::operations::{all_hold, holds};
-use super::{ApplyRefusal, Machine, Store};
+use super::{ApplyRefusal, Machine, Store, shared_quota};
 
 fn has_put(list: &[TransactionOperation]) -> bool {
     let mut operations = list.iter().map(|one| &one.operation);
@@ -31,7 +31,10 @@ fn may_put(operation: &Operation) -> bool {
 }
 
 /// Whether an operation would take its `then` branch.
-fn takes_then_branch(operation: &Operation, store: &mut dyn Store) -> Result<bool, EngineError> {
+pub(super) fn takes_then_branch(
+    operation: &Operation,
+    store: &mut dyn Store,
+) -> Result<bool, EngineError> {
     let mut all_hold = |part: &Transaction| all_hold(&part.compare, store);
     match operation {
         Operation::Transaction(part) => all_hold(part),
@@ -59,6 +62,12 @@ impl Machine {
         checked: Option<&UniqueCheck>,
         store: &mut dyn Store,
     ) -> Result<Option<ApplyRefusal>, EngineError> {
+        if let Some(check) = checked.and_then(|checked| checked.quota.as_ref())
+            && !self.is_reserved(operation)
+            && let Some(refusal) = shared_quota::refusal(operation, check, store)?
+        {
+            return Ok(Some(refusal));
+        }
         if self.guard == 0 || !may_put(operation) || self.is_reserved(operation) {
             return Ok(None);
         }
@@ -118,7 +127,7 @@ mod tests {
             term,
             until,
             then: then.to_owned(),
-            otherwise: String::new(),
+            ..UniqueCheck::default()
         };
         let stale = [check(4, 1, 99, ""), check(5, 2, 99, ""), check(5, 1, 1, "")];
         for checked in stale.map(Some).into_iter().chain([None]) {

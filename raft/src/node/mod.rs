@@ -746,6 +746,7 @@ impl Inner {
             renewals: Renewals::default(),
             queue: ReservationQueue::default(),
             claims: Claims::default(),
+            quota_claims: Mutex::default(),
             backlog: self.throttle.clone(),
             opened_at: Instant::now(),
             activity: AtomicU64::new(0),

@@ -663,7 +663,7 @@ impl Inner {
             ..RangeOptions::default()
         };
         if !view.is_merging_for_quota(keyspace) {
-            options.quota = range_quota(keyspace);
+            options.quota = range_quota(view, keyspace);
             options.prefixes = range_prefix_limits(keyspace, view.cluster_version());
         }
         options
@@ -703,16 +703,17 @@ fn can_be_dialled(endpoint: &str) -> bool {
     !address.is_ok_and(|address| address.ip().to_canonical().is_unspecified())
 }
 
-/// A keyspace's quota is divided evenly among its ranges, which enforce it independently.
-fn range_quota(keyspace: &KeyspaceView) -> u64 {
-    let ranges = keyspace.ranges.len().max(1) as u64;
+/// Each range gets the whole quota if the ranges share it, and otherwise an equal part.
+fn range_quota(view: &CatalogView, keyspace: &KeyspaceView) -> u64 {
+    let is_shared = view.shares_quotas(keyspace);
+    let ranges = if is_shared { 1 } else { keyspace.ranges.len() }.max(1) as u64;
     keyspace
         .write_options()
         .quota_bytes
         .map_or(0, |quota| (quota / ranges).max(1))
 }
 
-/// A keyspace with prefix quotas has a single range, which tracks all of them. A grant on a prefix includes
+/// Every range of a keyspace tracks all its prefix quotas. A grant on a prefix includes
 /// its configuration history, so a quota limits that too, unless the history has a quota of its own.
 fn range_prefix_limits(keyspace: &KeyspaceView, version: ClusterVersion) -> Vec<PrefixLimits> {
     let options = keyspace.write_options();

@@ -90,10 +90,23 @@ pub(super) async fn run(command: QuotaCommand, session: Session) -> Result<(), C
     output.flush()
 }
 
-/// Fetches quota usage as counted by the leaders of the keyspace's ranges.
+/// Adds up the usage of the quotas that the leaders of all the keyspace's ranges count.
 async fn usages(client: &Client) -> Result<Vec<PrefixUse>, CliError> {
     let ranges = client.admin().ranges(client.keyspace_name(), false).await?;
-    Ok(ranges.into_iter().flat_map(|range| range.quotas).collect())
+    let mut ranges = ranges.into_iter().map(|range| range.quotas);
+    let mut totals = ranges.next().unwrap_or_default();
+    let quota_of = |usage: &PrefixUse| (usage.prefix.clone(), usage.max_keys, usage.max_bytes);
+    for usages in ranges {
+        totals.retain_mut(|total| {
+            let Some(usage) = usages.iter().find(|it| quota_of(it) == quota_of(total)) else {
+                return false;
+            };
+            total.keys += usage.keys;
+            total.bytes += usage.bytes;
+            true
+        });
+    }
+    Ok(totals)
 }
 
 /// The prefixes whose quota is saved but missing from `usages`, because it waits for merges or for a leader.
@@ -152,7 +165,7 @@ async fn set(args: SetArgs, client: &Client, output: &mut Output) -> Result<(), 
         Some(usage) => print(output, &[usage]),
         None => {
             output.notice(
-                "the quota is saved but not enforced yet: its range has no leader tracking it",
+                "the quota is saved but not enforced yet: a range has no leader tracking it",
             );
             Ok(())
         }

@@ -9,8 +9,8 @@ use quorate_cluster::transport::CallError;
 use quorate_proto::internal::transaction_answer::{Answer, Prepared, Refused, Verdict};
 use quorate_proto::internal::transaction_step::Step;
 use quorate_proto::internal::{
-    Finish, Prepare, TransactionAnswer, TransactionOperation, TransactionStep, command,
-    transaction_operation,
+    Finish, Prepare, QuotaUsages, TransactionAnswer, TransactionOperation, TransactionStep,
+    command, transaction_operation,
 };
 use quorate_proto::v1;
 use quorate_raft::machine::transactions::{Attempt, Verdict as Decided};
@@ -266,6 +266,10 @@ impl Gateway {
                 scanned
                     .map(Answer::CacheScanned)
                     .map_err(AttemptError::Rejected)
+            }
+            Step::Quota(query) => {
+                let usages = Box::pin(group.quota_usage(&query, deadline)).await?;
+                Ok(Answer::Quota(QuotaUsages { usages }))
             }
             Step::Guard(guard) => {
                 let command = command_without_id(command::Operation::Guard(guard));

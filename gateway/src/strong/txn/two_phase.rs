@@ -299,7 +299,7 @@ impl Gateway {
             part: Some(txn.home.transaction.clone()),
         };
         let command = txn.write.command(command::Operation::Decide(decide));
-        let proposed = if group.applied().guard == 0 {
+        let proposed = if !self.needs_check(group) {
             let proposed = group.propose(command, deadline).await;
             proposed.map(Some).map_err(AttemptError::from)
         } else {

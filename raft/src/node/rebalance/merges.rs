@@ -96,8 +96,9 @@ impl Inner {
             return self.abort_merge(group, merge.number, "a replica is down or lagging");
         }
         let (voters, _) = group.next_voters();
-        // A merged range inherits options but no usage counts, so the quotas must have been lifted.
-        let has_quotas = if_limited(group.shared.machine.lock().options()).is_some();
+        // Before cluster version 10, quotas are lifted during a merge.
+        let has_quotas = !view.shares_quotas(keyspace)
+            && if_limited(group.shared.machine.lock().options()).is_some();
         if !group.has_voters(&voters) || has_quotas {
             return;
         }

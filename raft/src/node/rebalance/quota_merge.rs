@@ -1,5 +1,6 @@
 //! Merges the ranges of a keyspace that got a quota after it had split. The leader of each pair's left range
 //! starts the merge. [`quorate_cluster::split_policy`] says which keyspaces this applies to.
+//! It is needed only in cluster version 9.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
