@@ -82,10 +82,16 @@ pub fn free_address() -> SocketAddr {
 
 impl Cluster {
     /// Starts a cluster and waits until it serves linearizable puts. Other tests may run their own clusters
-    /// at the same time.
+    /// at the same time. Splits the default keyspace at the space-separated keys in `QUORATE_TEST_SPLITS`.
     pub async fn start(nodes: u64) -> Cluster {
         let cluster = Cluster::launch(nodes);
         cluster.ready().await;
+        if let Ok(keys) = std::env::var("QUORATE_TEST_SPLITS") {
+            cluster.expect_line(0, "upgrade finish").await;
+            for key in keys.split_whitespace() {
+                cluster.expect_line(0, &format!("range split {key}")).await;
+            }
+        }
         cluster
     }
 

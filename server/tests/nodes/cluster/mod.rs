@@ -49,6 +49,7 @@ mod session_splits;
 mod sessions;
 mod skewed_scans;
 mod slow_flushes;
+mod split_equivalence;
 mod split_quotas;
 mod splits;
 mod stream_limits;
