@@ -54,6 +54,8 @@ pub(super) struct Watcher {
     from: u64,
     positions: BTreeMap<u64, v1::WatchPosition>,
     complete: u64,
+    /// The last revision received: by range for a per-range watcher, or else under `None`.
+    last_revisions: BTreeMap<Option<u64>, u64>,
     /// The watch was rejected with a permanent error.
     is_rejected: bool,
 }
@@ -65,23 +67,18 @@ impl Watcher {
             from,
             positions: BTreeMap::new(),
             complete: 0,
+            last_revisions: BTreeMap::new(),
             is_rejected: false,
         }
     }
 }
 
-/// Formats an event for the history. Events are ordered per range. If ranges split or merge, they are ordered
-/// per key, and the key is recorded instead of the range.
-fn event_json(event: &v1::WatchEvent, by_key: bool) -> Json {
+/// Formats an event for the history. Its key takes the place of its range, which changes with each split.
+fn event_json(event: &v1::WatchEvent) -> Json {
     let entry = event.entry.clone().unwrap_or_default();
     let key = entry.key.strip_prefix(PREFIX.as_bytes()).map(decode_value);
     let value = (event.kind() == Kind::Put).then(|| decode_value(&entry.value));
-    let partition = if by_key {
-        json!(key)
-    } else {
-        json!(event.range)
-    };
-    json!([partition, entry.revision, key, value])
+    json!([key, entry.revision, key, value])
 }
 
 fn watched_key(key: i64) -> Bytes {
@@ -96,18 +93,40 @@ impl Watcher {
             from_revision: self.from,
             positions: self.positions.values().cloned().collect(),
             progress_interval_ms: PROGRESS_MILLIS,
-            per_range: self.number % 3 == 1,
+            per_range: self.is_per_range(),
             ..v1::WatchRequest::default()
         }
     }
 
-    fn apply_response(&mut self, message: v1::WatchResponse, by_key: bool) -> Vec<Json> {
+    fn is_per_range(&self) -> bool {
+        self.number % 3 == 1
+    }
+
+    /// Checks the order of events across keys, also after a reconnect.
+    fn check_order(&mut self, world: &World, events: &[v1::WatchEvent]) {
+        // The parts of a merged range catch up one after another.
+        if self.is_per_range() && world.plan.splits_ranges() {
+            return;
+        }
+        for event in events {
+            let range = self.is_per_range().then_some(event.range);
+            let revision = event.entry.as_ref().map_or(0, |entry| entry.revision);
+            let last = self.last_revisions.insert(range, revision).unwrap_or(0);
+            if revision < last {
+                let number = self.number;
+                world.report_violation(format!(
+                    "watcher {number} received revision {revision} after {last}"
+                ));
+            }
+        }
+    }
+
+    fn apply_response(&mut self, message: v1::WatchResponse) -> Vec<Json> {
         for position in message.positions {
             self.positions.insert(position.range, position);
         }
         self.complete = message.complete_revision;
-        let events = message.events.iter();
-        events.map(|event| event_json(event, by_key)).collect()
+        message.events.iter().map(event_json).collect()
     }
 
     fn has_started(&self) -> bool {
@@ -160,7 +179,8 @@ impl Watcher {
             match message {
                 Ok(Some(Ok(message))) => {
                     let had_started = self.has_started();
-                    let output = self.apply_response(message, world.plan.splits_ranges());
+                    self.check_order(world, &message.events);
+                    let output = self.apply_response(message);
                     if !had_started && self.has_started() {
                         recorder.end(&begin, CallOutcome::Ok, &begin.value);
                     }
