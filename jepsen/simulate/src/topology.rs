@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use crate::node::{Process, node_id};
 use crate::request::encode_key;
 use crate::workload::Workload;
+use crate::workload::watches::watched_key;
 use crate::world::{DEFAULT_KEYSPACE, World};
 
 /// Split keys are chosen below this number, among the keys that most runs use.
@@ -117,8 +118,13 @@ impl World {
             self.any_process(),
             self.choose_splittable(keyspace, |_| true),
         ) {
-            self.request_split(process, keyspace, encode_key((key % SPLIT_KEYS) as i64))
-                .await;
+            let key = (key % SPLIT_KEYS) as i64;
+            let key = if keyspace == Workload::Watches.keyspace() {
+                watched_key(key)
+            } else {
+                encode_key(key)
+            };
+            self.request_split(process, keyspace, key).await;
         }
     }
 

@@ -19,7 +19,7 @@ mod sets;
 mod size_limits;
 mod tokens;
 mod transactions;
-mod watches;
+pub(crate) mod watches;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

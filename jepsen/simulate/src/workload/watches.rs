@@ -81,7 +81,7 @@ fn event_json(event: &v1::WatchEvent) -> Json {
     json!([key, entry.revision, key, value])
 }
 
-fn watched_key(key: i64) -> Bytes {
+pub(crate) fn watched_key(key: i64) -> Bytes {
     Bytes::from(format!("{PREFIX}{key}"))
 }
 
