@@ -65,8 +65,9 @@ impl EarlierPages {
             receipt.failed.resize(self.rung.into(), reason.to_owned());
         }
         // The snapshot met the bound when it was chosen. Replicas measure its age later, with other clocks.
+        // The bound of a linearizable snapshot is zero, even if its revision is that of an old write.
         if let Some(level) = receipt.level
-            && level.level() == v1::Level::Bounded
+            && matches!(level.level(), v1::Level::Bounded | v1::Level::Linearizable)
             && requested_at.is_none()
         {
             let bound_ms = u64::from(level.staleness_max_ms);

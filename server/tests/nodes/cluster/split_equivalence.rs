@@ -143,8 +143,9 @@ async fn transcript(world: &TestCluster, keyspace: &str, levels: &[&str]) -> Vec
             .await;
         let (line, receipt) =
             response.map_or_else(|error| (format!("{:?}", error.reason()), None), describe);
+        let staleness_ms = receipt.as_ref().and_then(|receipt| receipt.staleness_ms);
         token = receipt.map_or(token, |receipt| receipt.session_token);
-        lines.push(line);
+        lines.push(format!("{line} staleness {staleness_ms:?}"));
     }
     lines
 }
