@@ -1,17 +1,23 @@
 //! Operator-requested merges of two adjacent ranges. The call starts the merge or reports its progress. The
 //! merge continues independently of the caller: see `quorate_cluster::merges`.
 
+use std::time::Duration;
+
 use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
 use quorate_cluster::merges::{next_aligning_move, with_merge};
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
-use quorate_types::{Mode, encode_key};
+use quorate_types::{Mode, NodeId, encode_key};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::key::{any_keyspace, check_open};
 use crate::request::validate;
+
+/// Maximum time to wait for the heartbeat of a node that may have just returned.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Gateway {
     /// Starts merging the two ranges that meet at a key. Reports progress if the merge has already started,
@@ -34,6 +40,10 @@ impl Gateway {
             return Ok(told);
         }
         let change = |base: &wire::Catalog| with_merge(base, keyspace.id.0, &merge_key);
+        if change(catalog.wire()).is_ok() {
+            self.check_merge_nodes(&catalog, keyspace, &merge_key, deadline)
+                .await?;
+        }
         let progress = |view: &CatalogView| {
             let keyspace = any_keyspace(view, &request.keyspace).ok()?;
             merge_progress(view, keyspace, &merge_key)
@@ -42,6 +52,42 @@ impl Gateway {
             .start_operation(deadline, "key", change, |view| progress(view).is_some())
             .await?;
         progress(&changed).ok_or_else(|| GatewayError::internal("ranges to merge not found"))
+    }
+
+    /// Rejects a merge that needs an unreachable node. It would be aborted, and a caller that polls for its
+    /// progress would start it again forever.
+    async fn check_merge_nodes(
+        &self,
+        catalog: &CatalogView,
+        keyspace: &KeyspaceView,
+        merge_key: &[u8],
+        deadline: Instant,
+    ) -> Result<(), GatewayError> {
+        // The right range moves to the left one's nodes. Any node may hold eventual writes.
+        let left = keyspace
+            .ranges
+            .iter()
+            .find(|range| range.interval.end == merge_key);
+        let is_needed = |node: &NodeId| {
+            keyspace.options.mode == Mode::Mixed
+                || left.is_some_and(|it| it.replicas.contains(node))
+        };
+        let members = catalog.nodes().iter().filter(|node| !node.removed);
+        let needed: Vec<NodeId> = members.map(|node| node.id).filter(is_needed).collect();
+        let now = Instant::now();
+        let until = now + RETURN_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
+        for node in needed {
+            while !self.node().peer_reachable(node) {
+                if Instant::now() >= until {
+                    let problem = format!(
+                        "the ranges cannot be merged while node {node} is unreachable; retry when it is back"
+                    );
+                    return Err(GatewayError::field("key", problem));
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
     }
 }
 

@@ -112,6 +112,8 @@ fn a_merge_aborts_while_a_replica_is_unreachable() {
             over && catalog.keyspace(KEYSPACE).unwrap().ranges.len() == 2
         };
         eventually("the merge is aborted", is_over).await;
+        let polled = world.gateways[gateway].merge_range(&request, until).await;
+        assert!(polled.unwrap_err().to_string().contains("unreachable"));
         for key in ["a", "z"] {
             world.put(gateway, KEYSPACE, key, "on").await;
         }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_cluster::merges::with_merge_aborted;
+use quorate_cluster::merges::{with_merge, with_merge_aborted};
 use quorate_cluster::splits::Lineage;
 use quorate_proto::v1;
 use quorate_types::planted::Bug;
@@ -77,7 +77,17 @@ fn merge_with_isolated_stand_in(seed: u64) {
         await_absorbed(&world, gateway, &["a"]).await;
         world.isolate(isolated);
         write(&world, isolated, "z").await;
-        begin_merge(&world, gateway).await;
+        // A gateway would refuse, because it knows by now that the node is unreachable.
+        let catalog = world.nodes[gateway].catalog();
+        let keyspace = catalog.keyspace(KEYSPACE).unwrap();
+        let begun = world.nodes[gateway].update_catalog(Instant::now() + TIMEOUT, |base| {
+            with_merge(base, keyspace.id.0, &keyspace.ranges[1].interval.start)
+        });
+        begun.await.unwrap();
+        eventually("the merge has begun", || {
+            lineage(&world, gateway).is_changing()
+        })
+        .await;
         let is_over = || world.nodes[gateway].catalog().splitting().is_empty();
         eventually("the merge has ended", is_over).await;
         world.network.heal();
