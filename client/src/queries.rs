@@ -89,7 +89,7 @@ pub struct Group {
 pub struct AggregatePage {
     /// The groups in this page. A group may recur in other pages; combine with [`Summary::join`].
     pub groups: Vec<Group>,
-    /// Keys of which only the first of several concurrent values was counted.
+    /// Keys of which only the newest of several concurrent values was counted.
     pub keys_with_siblings: u64,
     /// Token for the next page. Empty on the last page.
     pub next_page_token: Bytes,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::v1;
+use quorate_types::causal::Dot;
 use quorate_types::{Level, NodeId, RangeId, Revision, Timestamp};
 
 use crate::level::level_from_wire;
@@ -104,7 +105,7 @@ pub struct Receipt {
 /// The response to a get.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Got {
-    /// The key's entry. `None` if the key does not exist.
+    /// The key's entry, the newest if it has siblings. `None` if the key does not exist.
     pub entry: Option<Entry>,
     /// Further concurrent values (eventual store).
     pub siblings: Vec<Entry>,
@@ -118,6 +119,15 @@ pub struct Got {
     pub partial: bool,
     /// How the request was served.
     pub receipt: Receipt,
+}
+
+impl Got {
+/// The entry and its siblings, sorted by dot. A value that the log has written comes first.
+pub fn values_by_dot(&self) -> Vec<&Entry> {
+let mut values: Vec<&Entry> = self.entry.iter().chain(&self.siblings).collect();
+values.sort_by_cached_key(|value| value.dot.parse::<Dot>().ok());
+values
+}
 }
 
 /// The response to a put.

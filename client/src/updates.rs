@@ -186,7 +186,7 @@ impl Client {
             return Err(FieldError::new("consistency.rungs", problem).into());
         }
         let context = got.receipt.context.clone();
-        let seen: Vec<Entry> = got.entry.into_iter().chain(got.siblings).collect();
+        let seen: Vec<Entry> = got.values_by_dot().into_iter().cloned().collect();
         let options = WriteOptions {
             context: Some(context),
             ..options

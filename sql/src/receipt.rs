@@ -30,7 +30,7 @@ pub struct KeyspaceRead {
     pub tentative: bool,
     /// Rows received from the cluster, before the query's filters. For an aggregate, the number of groups.
     pub rows: u64,
-    /// How many of those rows have concurrent values. A row shows only the first value.
+    /// How many of those rows have concurrent values. A row shows only the newest value.
     pub rows_with_siblings: u64,
     /// Number of requests sent to the cluster.
     pub requests: u64,

@@ -116,7 +116,8 @@ impl Content {
                 Vec::new()
             }
             (Self::Values(wanted), _) => {
-                let puts = wanted.iter().cloned().enumerate();
+                // The first value is the one that reads show, so it must be the newest.
+let puts = wanted.iter().rev().cloned().enumerate();
                 puts.map(|(index, stored)| Write::Put {
                     stored,
                     as_sibling: index > 0,
@@ -340,7 +341,7 @@ mod tests {
         let later = stored("two", Some(9_900_000));
         let existing = Content::Values(vec![later, one.clone()]);
         assert_eq!(wanted.writes_from(Some(&existing), false), []);
-        let writes = [put(one.clone(), false), put(two.clone(), true)];
+        let writes = [put(two.clone(), false), put(one.clone(), true)];
         assert_eq!(wanted.writes_from(None, false), writes);
         let existing = Content::Values(vec![one.clone()]);
         assert_eq!(wanted.writes_from(Some(&existing), false), writes);

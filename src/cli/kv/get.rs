@@ -55,7 +55,7 @@ pub(in crate::cli) async fn run(args: GetArgs, session: Session) -> Result<(), C
     output.flush()
 }
 
-/// Prints an entry with all its siblings.
+/// Prints an entry with all its siblings, in the order that `resolve --pick` counts.
 pub(in crate::cli) fn print(
     output: &mut Output,
     entry: &Entry,
@@ -63,7 +63,10 @@ pub(in crate::cli) fn print(
     raw: bool,
 ) -> Result<(), CliError> {
     if output.is_json() {
-        let object = json::got(entry, got);
+        let mut values = got.values_by_dot().into_iter();
+let first = values.next().unwrap_or(entry);
+let siblings = values.cloned().collect();
+let object = json::got(first, &Got { siblings, ..got.clone() });
         return output.object(object, &got.receipt);
     }
     if got.partial {
@@ -83,7 +86,7 @@ pub(in crate::cli) fn print(
     }
     let newline: &[u8] = if raw { b"" } else { b"\n" };
     let count = got.siblings.len() + 1;
-    for (number, sibling) in std::iter::once(entry).chain(&got.siblings).enumerate() {
+    for (number, sibling) in got.values_by_dot().into_iter().enumerate() {
         if count > 1 {
             let name = match sibling.dot.as_str() {
                 "" => format!("revision {}", sibling.revision),

@@ -135,7 +135,7 @@ pub(in crate::cli) async fn run(args: ResolveArgs, session: Session) -> Result<(
     if got.siblings.is_empty() {
         return nothing_to_do(&mut output, &key, &got);
     }
-    let siblings: Vec<&Entry> = std::iter::once(first).chain(&got.siblings).collect();
+    let siblings = got.values_by_dot();
     let choice = if args.choice.merge {
         Some(merged(&client, &args, &siblings, &mut output).await?)
     } else {

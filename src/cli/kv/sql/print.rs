@@ -64,7 +64,7 @@ fn warn_of_siblings(receipt: &QueryReceipt, output: &Output) {
         .filter(|read| read.rows_with_siblings > 0)
     {
         output.notice(&format!(
-            "warning: {} row(s) of {} show the first of several concurrent values: WHERE siblings > 0 \
+            "warning: {} row(s) of {} show the newest of several concurrent values: WHERE siblings > 0 \
              finds them",
             read.rows_with_siblings, read.keyspace
         ));
