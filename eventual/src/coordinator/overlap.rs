@@ -24,6 +24,8 @@ use crate::node::{EventualNode, Inner};
 
 /// Longest wait of one step for nodes that are reachable, among near nodes.
 const STEP_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a write waits for the state of a flapping primary if a stand-in can take its copy.
+const FLAPPING_TIMEOUT: Duration = Duration::from_millis(4);
 /// Interval at which a waiting step checks whether its nodes are still reachable.
 pub(super) const REACHABILITY_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -235,11 +237,17 @@ impl EventualNode {
         let needs_log = !request.strong.is_empty() || placement.overlaps_log(copies);
         let mut reading = ReadOperation::begin(inner, &read)?;
         reading.write = request.identity(placement);
-        let reachable = required.min(reading.reachable());
-        let is_behind_log = reading
-            .query(reachable, needs_log.then_some(timeout), read.deadline)
-            .await?;
-        let responded = reading.primaries();
+        let targets = inner.targets(&placement.holders);
+let is_sloppy = largest.is_some_and(|rung| !rung.strict && !rung.copies.is_local());
+let optional = if is_sloppy { targets.flapping.min(targets.stand_ins.len()) } else { 0 };
+let reachable = reading.reachable();
+let steady = required.min(reachable.saturating_sub(optional));
+let is_behind_log = reading.query(steady, needs_log.then_some(timeout), read.deadline).await?;
+if optional > 0 {
+let deadline = read.deadline.min(Instant::now() + FLAPPING_TIMEOUT);
+reading.query(required.min(reachable), None, deadline).await?;
+}
+let responded = reading.primaries();
         rungs.retain(|rung| !rung.strict || rung.required <= responded.max(1));
         if rungs.is_empty() && request.strong.is_empty() {
             return Err(EventualError::TooFewResponses {
