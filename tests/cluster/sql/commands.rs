@@ -24,7 +24,7 @@ async fn invalid_queries_are_rejected_with_specific_errors() {
         (2, "SELEKT 1".to_owned(), "SELEKT"),
         (2, "SELECT 'open".to_owned(), "not closed"),
         (2, "SELECT ?".to_owned(), "$1"),
-        (2, "SET level = 'eventual:all,strict'".to_owned(), "strict"),
+        (2, "SET level = 'eventual:all,memory'".to_owned(), "memory"),
         (
             2,
             "WITH a AS (SELECT 1) DELETE FROM default".to_owned(),
