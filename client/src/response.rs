@@ -122,12 +122,12 @@ pub struct Got {
 }
 
 impl Got {
-/// The entry and its siblings, sorted by dot. A value that the log has written comes first.
-pub fn values_by_dot(&self) -> Vec<&Entry> {
-let mut values: Vec<&Entry> = self.entry.iter().chain(&self.siblings).collect();
-values.sort_by_cached_key(|value| value.dot.parse::<Dot>().ok());
-values
-}
+    /// The entry and its siblings, sorted by dot. A value that the log has written comes first.
+    pub fn values_by_dot(&self) -> Vec<&Entry> {
+        let mut values: Vec<&Entry> = self.entry.iter().chain(&self.siblings).collect();
+        values.sort_by_cached_key(|value| value.dot.parse::<Dot>().ok());
+        values
+    }
 }
 
 /// The response to a put.

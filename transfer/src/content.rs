@@ -117,7 +117,7 @@ impl Content {
             }
             (Self::Values(wanted), _) => {
                 // The first value is the one that reads show, so it must be the newest.
-let puts = wanted.iter().rev().cloned().enumerate();
+                let puts = wanted.iter().rev().cloned().enumerate();
                 puts.map(|(index, stored)| Write::Put {
                     stored,
                     as_sibling: index > 0,

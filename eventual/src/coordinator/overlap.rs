@@ -238,16 +238,24 @@ impl EventualNode {
         let mut reading = ReadOperation::begin(inner, &read)?;
         reading.write = request.identity(placement);
         let targets = inner.targets(&placement.holders);
-let is_sloppy = largest.is_some_and(|rung| !rung.strict && !rung.copies.is_local());
-let optional = if is_sloppy { targets.flapping.min(targets.stand_ins.len()) } else { 0 };
-let reachable = reading.reachable();
-let steady = required.min(reachable.saturating_sub(optional));
-let is_behind_log = reading.query(steady, needs_log.then_some(timeout), read.deadline).await?;
-if optional > 0 {
-let deadline = read.deadline.min(Instant::now() + FLAPPING_TIMEOUT);
-reading.query(required.min(reachable), None, deadline).await?;
-}
-let responded = reading.primaries();
+        let is_sloppy = largest.is_some_and(|rung| !rung.strict && !rung.copies.is_local());
+        let optional = if is_sloppy {
+            targets.flapping.min(targets.stand_ins.len())
+        } else {
+            0
+        };
+        let reachable = reading.reachable();
+        let steady = required.min(reachable.saturating_sub(optional));
+        let is_behind_log = reading
+            .query(steady, needs_log.then_some(timeout), read.deadline)
+            .await?;
+        if optional > 0 {
+            let deadline = read.deadline.min(Instant::now() + FLAPPING_TIMEOUT);
+            reading
+                .query(required.min(reachable), None, deadline)
+                .await?;
+        }
+        let responded = reading.primaries();
         rungs.retain(|rung| !rung.strict || rung.required <= responded.max(1));
         if rungs.is_empty() && request.strong.is_empty() {
             return Err(EventualError::TooFewResponses {

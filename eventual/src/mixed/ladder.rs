@@ -22,6 +22,7 @@ use crate::coordinator::local::{AppliedWrite, LocalWriter, Stored, decode_all};
 use crate::coordinator::removal::Removal;
 use crate::error::EventualError;
 use crate::mixed::propose::{ProposeError, StrongOutcome, TOO_LARGE, differs};
+use crate::node::dots_from_wire;
 use crate::replica::log_entry::Step;
 
 /// Why a strong rung fails although the log is available.
@@ -82,7 +83,7 @@ impl LocalWriter<'_> {
             held: &self.inner.held_hints,
             dots: Vec::new(),
         };
-        let (held, held_durability) = match self.store(Some(&mut hold)) {
+        let (mut held, held_durability) = match self.store(Some(&mut hold)) {
             // An eventual increment folds the amounts that failed attempts have left.
             Err(EventualError::Write(WriteError::Parts { .. })) => {
                 strong.fail_rest(request, TOO_LARGE);
@@ -95,6 +96,7 @@ impl LocalWriter<'_> {
             return Ok((held, held_durability));
         }
         let outcome = self.try_rungs(&held.record, strong).await?;
+        self.add_replaced(&mut held.record, &outcome)?;
         // Deltas that an earlier attempt may have published must stay as they are.
         let is_discarded = (outcome.has_other_dots || outcome.is_reused) && !held.replayed;
         let replayed = held.replayed || outcome.is_replayed;
@@ -206,6 +208,29 @@ impl LocalWriter<'_> {
             command.first_tried = first_tried.0;
         }
         command
+    }
+
+    /// Adds what the log has replaced to the delta of a put or delete. A replica that receives the delta before it
+    /// applies the entry would show those values as siblings.
+    fn add_replaced(
+        &self,
+        record: &mut AppliedRecord,
+        outcome: &LadderOutcome,
+    ) -> Result<(), EventualError> {
+        let has_replaced_all = outcome.is_linearizable
+            && self.request.seen.is_none()
+            && matches!(self.request.update, Update::Put(_) | Update::Delete);
+        let replaced = dots_from_wire(&outcome.context_before)?;
+        // If the log knew the dot, the attempt has had no effect.
+        if let [encoded] = &mut record.deltas[..]
+            && has_replaced_all
+            && !replaced.contains(record.dot)
+        {
+            let mut delta = Delta::decode(encoded)?;
+            delta.context.union(&replaced);
+            *encoded = delta.encode();
+        }
+        Ok(())
     }
 
     /// Stores held deltas like those of any eventual write, or empty ones in their place.

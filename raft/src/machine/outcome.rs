@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_storage::engine::Version;
 use quorate_types::Revision;
-use quorate_types::causal::{Dot, Value, WriteError};
+use quorate_types::causal::{Dot, Dots, Value, WriteError};
 
 use super::dedup::DedupRecord;
 use super::etcd::EtcdOutcome;
@@ -51,6 +51,8 @@ pub enum ApplyOutcome {
         has_deleted_key: bool,
         /// The key's live values afterwards.
         live: Vec<(Dot, Value)>,
+        /// The key's context before the write.
+        context_before: Box<Dots>,
     },
     /// A result from the deduplication window. The caller knows which kind of write it was.
     Deduplicated {

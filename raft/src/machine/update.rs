@@ -25,6 +25,7 @@ impl Machine {
         };
         let key = update.key;
         let before = live_values(&key, store.get(&key)?)?;
+        let context_before = Box::new(self.causal.seen(Revision(first.0 - 1), &key));
         let after = match self.causal.write(first, &key, before.clone(), write) {
             Ok(after) => after,
             Err(error) => {
@@ -50,6 +51,7 @@ impl Machine {
             .any(|(_, value)| value.is_visible(Timestamp(first.0)));
         Ok(ApplyOutcome::Updated {
             is_linearizable: after.is_linearizable,
+            context_before,
             has_deleted_key: existed && after.live.is_empty(),
             live: if matches!(results, Results::Wanted) {
                 after.live

@@ -64,9 +64,15 @@ pub(in crate::cli) fn print(
 ) -> Result<(), CliError> {
     if output.is_json() {
         let mut values = got.values_by_dot().into_iter();
-let first = values.next().unwrap_or(entry);
-let siblings = values.cloned().collect();
-let object = json::got(first, &Got { siblings, ..got.clone() });
+        let first = values.next().unwrap_or(entry);
+        let siblings = values.cloned().collect();
+        let object = json::got(
+            first,
+            &Got {
+                siblings,
+                ..got.clone()
+            },
+        );
         return output.object(object, &got.receipt);
     }
     if got.partial {

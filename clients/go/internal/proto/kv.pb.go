@@ -2821,7 +2821,7 @@ type AggregateResponse struct {
 	// The snapshot that was read; 0: none.
 	AtRevision uint64   `protobuf:"varint,3,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
 	Receipt    *Receipt `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
-	// Keys of which only the first of several concurrent values was counted.
+	// Keys of which only the newest of several concurrent values was counted.
 	KeysWithSiblings uint64 `protobuf:"varint,5,opt,name=keys_with_siblings,json=keysWithSiblings,proto3" json:"keys_with_siblings,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache

@@ -1568,7 +1568,7 @@ export type AggregateResponse = Message<"quorate.v1.AggregateResponse"> & {
   receipt?: Receipt | undefined;
 
   /**
-   * Keys of which only the first of several concurrent values was counted.
+   * Keys of which only the newest of several concurrent values was counted.
    *
    * @generated from field: uint64 keys_with_siblings = 5;
    */
