@@ -191,10 +191,7 @@ impl Workload {
 
     /// Whether the keyspace's ranges may split. A batch is atomic only within one range.
     pub(crate) fn may_split(self) -> bool {
-        !matches!(
-            self,
-            Workload::Batches | Workload::Quota | Workload::Etcd | Workload::Cache
-        )
+        !matches!(self, Workload::Batches | Workload::Etcd)
     }
 
     /// The request that creates the keyspace, without its geography.
