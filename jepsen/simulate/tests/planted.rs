@@ -82,6 +82,16 @@ fn inconsistent_indexes_are_detected() {
     assert_detected(0, Family::All, Workload::Unique, Bug::IgnoreClaims);
 }
 
+#[test]
+fn replacing_unseen_values_breaks_a_guarantee_of_levels() {
+    let options = Options {
+        family: Family::Levels,
+        planted: Bug::TentativeAsPut.into(),
+        ..Options::default()
+    };
+    find_failing_seed(0, &options);
+}
+
 /// Release 2 had this bug. It is too rare for the default sweep to find it reliably.
 #[test]
 #[ignore = "slow: searches many seeds"]
