@@ -39,7 +39,7 @@ fn single_lying_sync_is_detected() {
 
 #[test]
 fn wall_clock_lease_is_detected() {
-    assert_detected(105, Family::All, Workload::Registers, Bug::LeaseByWallClock);
+    assert_detected(184, Family::All, Workload::Registers, Bug::LeaseByWallClock);
 }
 
 #[test]
