@@ -341,6 +341,7 @@ impl Request {
                 (page.next_page_token, page.at, page.receipt)
             };
             (scan.page_token, scan.limit) = (next, 0);
+            call.revision = revision.0;
             if !receipt.session_token.is_empty() && self.in_session {
                 scan.read.token = receipt.session_token.clone();
             }

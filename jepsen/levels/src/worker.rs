@@ -120,7 +120,7 @@ impl Worker {
         call.failure = result
             .as_ref()
             .err()
-            .map(|error| failure(error, started.elapsed()));
+            .map(|error| failure(error, &call, started.elapsed()));
         self.remember_write(&request, &call, started);
         let values = call.reads.first().map(|read| read.values.clone());
         self.harness.end(call);
@@ -153,7 +153,7 @@ impl Worker {
     }
 }
 
-fn failure(error: &ClientError, elapsed: Duration) -> Failure {
+fn failure(error: &ClientError, call: &Call, elapsed: Duration) -> Failure {
     let reason = error.reason();
     let is_transient = match reason {
         // A watch starts up to half the history in the past.
@@ -176,6 +176,7 @@ fn failure(error: &ClientError, elapsed: Duration) -> Failure {
         ),
         may_apply: error.effect() != Effect::None,
         is_transient,
+        is_snapshot_expired: reason == Some(Reason::RevisionCollected) && call.revision > 0,
     }
 }
 

@@ -120,6 +120,8 @@ pub struct Failure {
     pub may_apply: bool,
     /// The error is a timeout or reports unavailability.
     pub is_transient: bool,
+    /// A later page failed because the snapshot of the first has left the history.
+    pub is_snapshot_expired: bool,
 }
 
 /// One call of the client library, with all its attempts. Times are from one strictly increasing clock.

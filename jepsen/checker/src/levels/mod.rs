@@ -87,6 +87,7 @@ impl Checker for Levels {
                 message: "never completed".to_owned(),
                 may_apply: true,
                 is_transient: true,
+                is_snapshot_expired: false,
             });
         }
         self.locations

@@ -18,7 +18,11 @@ pub(super) fn check<'a>(call: &'a Call, calls: &[Call]) -> Option<Violation<'a>>
         ));
     }
     let failure = call.failure.as_ref()?;
-    if failure.is_transient && !must_be_served(call, calls) {
+    // A replica that was partitioned for longer than the history has a snapshot that no other can continue.
+    let may_lag = matches!(call.period.health, Health::Faulty | Health::Isolated(_));
+    if failure.is_snapshot_expired && may_lag
+        || failure.is_transient && !must_be_served(call, calls)
+    {
         return None;
     }
     let guarantee = match call.session {

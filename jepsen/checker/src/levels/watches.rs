@@ -4,7 +4,7 @@ use super::call::{Call, Change, Feed};
 use super::guarantee::{Guarantee, Violation};
 
 /// The time within which a watch must deliver a change or fail.
-const DELAY_MAX_NS: u64 = 10_000_000_000;
+const DELAY_MAX_NANOSECONDS: u64 = 10_000_000_000;
 
 /// Returns the first violation in `feed`, the output of `watch`.
 pub(super) fn check<'a>(watch: &'a Call, feed: &Feed, calls: &'a [Call]) -> Option<Violation<'a>> {
@@ -39,7 +39,10 @@ pub(super) fn check<'a>(watch: &'a Call, feed: &Feed, calls: &'a [Call]) -> Opti
             key: it.key.clone(),
         });
         let missing = expected.find(|it| changes.binary_search(it).is_err())?;
-        let due_ns = call.end_ns.max(watch.start_ns).saturating_add(DELAY_MAX_NS);
+        let due_ns = call
+            .end_ns
+            .max(watch.start_ns)
+            .saturating_add(DELAY_MAX_NANOSECONDS);
         let (guarantee, problem) = if revision <= passed {
             (Guarantee::WatchOrder, "skipped")
         } else if due_ns < watch.end_ns {
