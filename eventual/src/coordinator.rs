@@ -8,6 +8,7 @@ pub(crate) mod batching;
 pub(crate) mod dedup;
 pub(crate) mod estimates;
 pub(crate) mod folds;
+pub(crate) mod held_hints;
 mod late_writes;
 pub(crate) mod latency;
 pub(crate) mod local;
@@ -37,7 +38,6 @@ use crate::coordinator::removal::Removal;
 use crate::coordinator::replicate::{Progress, Replication, StoredWrite, Waiter};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
-use crate::mixed::propose::StrongOutcome;
 use crate::node::{EventualNode, Inner};
 use crate::quorum::{Acks, Holders, Reachability, Targets};
 use crate::replica::SyncHandle;
@@ -140,6 +140,26 @@ impl WriteRequest {
     }
 }
 
+/// The outcome of a ladder's strong rungs.
+#[derive(Default)]
+pub(crate) struct StrongOutcome {
+    /// The rung that was met, and the revision.
+    pub(crate) met_rung: Option<(usize, Revision)>,
+    /// The node that committed that rung, if it is known.
+    pub(crate) leader: Option<NodeId>,
+    /// Why each earlier rung failed.
+    pub(crate) failed: Vec<&'static str>,
+    /// The log knows the request ID for a different write, so this one was discarded.
+    pub(crate) is_reused: bool,
+}
+
+impl StrongOutcome {
+    /// Records that all remaining strong rungs fail for one reason.
+    pub(crate) fn fail_rest(&mut self, request: &WriteRequest, reason: &'static str) {
+        self.failed.resize(request.strong.len(), reason);
+    }
+}
+
 /// The result of a successful write.
 #[derive(Clone, Debug)]
 pub struct WriteResult {
@@ -239,7 +259,7 @@ impl EventualNode {
             store: writer.to_store(&applied),
             memory,
             counts_as_primary: applied.is_in_view && inner.counts_as_primary(&placement, &replica),
-            replica,
+            replica: replica.clone(),
             is_local_primary: is_primary,
             pending_sync,
         };
@@ -256,57 +276,40 @@ impl EventualNode {
         if strong.is_reused {
             return Err(EventualError::RequestIdReused);
         }
-        let (rung, fallback, is_committed) = if let Some((index, _)) = strong.met_rung {
-            (index, None, true)
+        let met = if let Some((index, _)) = strong.met_rung {
+            MetRung {
+                index,
+                fallback: None,
+                is_committed: true,
+            }
         } else {
-            let needs_log = |rung: &FeasibleRung| {
-                placement.overlaps_log(rung.copies) && !rung.memory && request.is_from_client()
-            };
-            let commit = async {
-                // Do not wait twice for a log that has just failed to respond.
-                let is_worth_trying = !collected.is_behind_log && request.strong.is_empty();
-                let Some(rung) = rungs.iter().find(|rung| is_worth_trying && needs_log(rung))
-                else {
-                    return false;
-                };
-                let deadline = Instant::now() + inner.step_timeout(&placement, rung.deadline);
-                Box::pin(inner.commit_stored(request, &applied, deadline)).await
-            };
-            let stand_in_delay = |rung: &FeasibleRung| {
-                if rung.copies.is_local() {
-                    STAND_IN_DELAY
-                } else if rung.required > 1 && collected.has_primaries(rung.required) {
-                    inner.step_timeout(&placement, rung.deadline)
-                } else {
-                    STAND_IN_DELAY + farthest.unwrap_or_default()
-                }
-            };
-            let (met, is_committed) =
-                futures::join!(wait_for_rung(&waiter, &rungs, stand_in_delay), commit);
-            let met = met?;
-            let fallback = if waiter.primaries() < met.required {
-                Some(Fallback::Primaries)
-            } else {
-                applied
-                    .record
-                    .fallback
-                    .or((needs_log(met) && !is_committed).then_some(Fallback::Leader))
-            };
-            (request.strong.len() + met.index, fallback, is_committed)
+            writer
+                .await_rungs(
+                    &waiter,
+                    &rungs,
+                    &applied,
+                    &collected,
+                    farthest.unwrap_or_default(),
+                )
+                .await?
         };
+        let mut tally = waiter.acks();
+        if let Some(leader) = strong.leader {
+            tally.add(leader, true);
+        }
         let mut failed = strong.failed;
-        failed.extend(failure_reasons(rung, request, &rungs));
+        failed.extend(failure_reasons(met.index, request, &rungs));
         Ok(WriteResult {
             range: request.range,
             removal: applied.record.removal,
-            rung,
+            rung: met.index,
             committed: strong.met_rung.map(|(_, revision)| revision),
-            is_tentative: placement.has_log && !is_committed,
-            fallback,
+            is_tentative: placement.has_log && !met.is_committed,
+            fallback: met.fallback,
             failed,
             dot: applied.record.dot,
             dots: applied.dots,
-            tally: waiter.acks(),
+            tally,
             state: applied.state,
             replayed: applied.replayed,
             stored_after,
@@ -352,7 +355,71 @@ impl EventualNode {
     }
 }
 
+/// How a write was served.
+struct MetRung {
+    /// The rung's index, counting the strong rungs first.
+    index: usize,
+    fallback: Option<Fallback>,
+    /// Whether the log has the write.
+    is_committed: bool,
+}
+
 impl LocalWriter<'_> {
+    /// Waits for the first eventual rung that is met and, if a rung overlaps `linearizable`, for the log.
+    /// `farthest` is the longest round trip to a primary.
+    async fn await_rungs(
+        &self,
+        waiter: &Waiter,
+        rungs: &[FeasibleRung],
+        applied: &AppliedWrite,
+        collected: &CollectedState,
+        farthest: Duration,
+    ) -> Result<MetRung, EventualError> {
+        let LocalWriter {
+            inner,
+            request,
+            placement,
+            ..
+        } = *self;
+        let needs_log = |rung: &FeasibleRung| {
+            placement.overlaps_log(rung.copies) && !rung.memory && request.is_from_client()
+        };
+        let commit = async {
+            // Do not wait twice for a log that has just failed to respond.
+            let is_worth_trying = !collected.is_behind_log && request.strong.is_empty();
+            let Some(rung) = rungs.iter().find(|rung| is_worth_trying && needs_log(rung)) else {
+                return false;
+            };
+            let deadline = Instant::now() + inner.step_timeout(placement, rung.deadline);
+            Box::pin(inner.commit_stored(request, applied, deadline)).await
+        };
+        let stand_in_delay = |rung: &FeasibleRung| {
+            if rung.copies.is_local() {
+                STAND_IN_DELAY
+            } else if rung.required > 1 && collected.has_primaries(rung.required) {
+                inner.step_timeout(placement, rung.deadline)
+            } else {
+                STAND_IN_DELAY + farthest
+            }
+        };
+        let (met, is_committed) =
+            futures::join!(wait_for_rung(waiter, rungs, stand_in_delay), commit);
+        let met = met?;
+        let fallback = if waiter.primaries() < met.required {
+            Some(Fallback::Primaries)
+        } else {
+            applied
+                .record
+                .fallback
+                .or((needs_log(met) && !is_committed).then_some(Fallback::Leader))
+        };
+        Ok(MetRung {
+            index: request.strong.len() + met.index,
+            fallback,
+            is_committed,
+        })
+    }
+
     /// Waits for the coordinator's own sync, and returns it if replication should start without it.
     async fn await_sync(
         &self,

@@ -12,12 +12,12 @@ use quorate_types::planted::{Bug, is_planted};
 
 use super::WriteRequest;
 use super::dedup::{AppliedRecord, DedupLookup};
+use super::held_hints::Hold;
 use super::late_writes::written_since;
 use super::overlap::Fallback;
 use super::removal::Removal;
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
-use crate::mixed::ladder::Hold;
 use crate::node::Inner;
 use crate::replica::log_entry::Step;
 use crate::replica::{PendingFlush, Replica, SyncHandle, WriteMetadata};

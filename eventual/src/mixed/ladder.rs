@@ -8,68 +8,24 @@
 //! Not here: how the log applies an attempt (`quorate_types::causal`), and its expiry (`leader_clocks`).
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 
 use quorate_proto::changes;
 use quorate_proto::internal::{self as wire, Command, LadderOutcome, command::Operation};
 use quorate_types::Revision;
 use quorate_types::causal::{Delta, Dot, Dots, KeyState, Update, WriteError};
 use tokio::time::Instant;
-use tracing_mutex::parkinglot::Mutex;
 
+use crate::coordinator::StrongOutcome;
 use crate::coordinator::dedup::AppliedRecord;
 use crate::coordinator::local::{AppliedWrite, LocalWriter, Stored, decode_all};
 use crate::coordinator::removal::Removal;
 use crate::error::EventualError;
-use crate::mixed::propose::{ProposeError, StrongOutcome, TOO_LARGE, differs};
+use crate::mixed::propose::{ProposeError, TOO_LARGE, differs};
 use crate::node::dots_from_wire;
 use crate::replica::log_entry::Step;
 
 /// Why a strong rung fails although the log is available.
 const NOT_ORDERED: &str = "an earlier attempt may have been an eventual write";
-
-/// The dots of the hints that must not be delivered yet, each with the number of its holds.
-#[derive(Default)]
-pub(crate) struct HeldHints(Mutex<BTreeMap<Dot, usize>>);
-
-impl HeldHints {
-    /// Removes the dots that are held. Call it after reading them from the replica.
-    pub(crate) fn retain_released(&self, dots: &mut Vec<Dot>) {
-        let held = self.0.lock();
-        dots.retain(|dot| !held.contains_key(dot));
-    }
-}
-
-/// Keeps the hints of one write from being delivered, until it is dropped.
-pub(crate) struct Hold<'a> {
-    held: &'a HeldHints,
-    dots: Vec<Dot>,
-}
-
-impl Hold<'_> {
-    /// Holds these dots. Call it before their hints are stored.
-    pub(crate) fn add(&mut self, dots: impl Iterator<Item = Dot>) {
-        let mut held = self.held.0.lock();
-        for dot in dots {
-            *held.entry(dot).or_default() += 1;
-            self.dots.push(dot);
-        }
-    }
-}
-
-impl Drop for Hold<'_> {
-    fn drop(&mut self) {
-        let mut held = self.held.0.lock();
-        for dot in &self.dots {
-            if let Entry::Occupied(mut holds) = held.entry(*dot) {
-                *holds.get_mut() -= 1;
-                if *holds.get() == 0 {
-                    holds.remove();
-                }
-            }
-        }
-    }
-}
 
 impl LocalWriter<'_> {
     /// Tries the strong rungs, and stores the write for replication.
@@ -79,10 +35,7 @@ impl LocalWriter<'_> {
             strong.fail_rest(request, reason);
             return self.store(None);
         }
-        let mut hold = Hold {
-            held: &self.inner.held_hints,
-            dots: Vec::new(),
-        };
+        let mut hold = self.inner.held_hints.hold();
         let (mut held, held_durability) = match self.store(Some(&mut hold)) {
             // An eventual increment folds the amounts that failed attempts have left.
             Err(EventualError::Write(WriteError::Parts { .. })) => {
@@ -101,7 +54,7 @@ impl LocalWriter<'_> {
         let is_discarded = (outcome.has_other_dots || outcome.is_reused) && !held.replayed;
         let replayed = held.replayed || outcome.is_replayed;
         // If the range has ended meanwhile, its successor delivers the hint.
-        let published = self.publish(&held, &hold.dots, is_discarded);
+        let published = self.publish(&held, hold.dots(), is_discarded);
         let (mut applied, durability) = published.unwrap_or((held, held_durability));
         (applied.replayed, applied.is_discarded) = (replayed, is_discarded);
         strong.is_reused = outcome.is_reused && is_discarded;
@@ -151,16 +104,18 @@ impl LocalWriter<'_> {
             strong.fail_rest(request, TOO_LARGE);
             return Ok(LadderOutcome::default());
         }
-        let command = self.command(record);
+        let command = &self.command(record);
         for (index, deadline) in request.strong.iter().copied().enumerate() {
-            let attempt = |to| inner.attempt_at(to, range, &command, deadline);
+            let attempt =
+                |to| async move { Ok((to, inner.attempt_at(to, range, command, deadline).await?)) };
             match inner.ask_leader(range, deadline, attempt).await {
-                Ok(outcome) => {
+                Ok((leader, outcome)) => {
                     let has_result = !self.placement.policy.is_typed() || !outcome.state.is_empty();
                     if outcome.revision == 0 {
                         strong.fail_rest(request, "the log rejected the write");
                     } else if outcome.is_linearizable && has_result {
                         strong.met_rung = Some((index, Revision(outcome.revision)));
+                        strong.leader = Some(leader);
                     } else {
                         strong.fail_rest(request, NOT_ORDERED);
                     }

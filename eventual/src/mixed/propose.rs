@@ -15,8 +15,8 @@ use quorate_types::causal::{Actor, KeyState};
 use quorate_types::{NodeId, RangeId, Revision};
 use tokio::time::Instant;
 
-use crate::coordinator::WriteRequest;
 use crate::coordinator::dedup::AppliedRecord;
+use crate::coordinator::{StrongOutcome, WriteRequest};
 use crate::dependencies::{Proposal, RangePlacement};
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner};
@@ -228,24 +228,6 @@ impl Proposal {
             items: items.map(|known| (known.key, known.state)).collect(),
             base: None,
         }
-    }
-}
-
-/// The outcome of a ladder's strong rungs.
-#[derive(Default)]
-pub(crate) struct StrongOutcome {
-    /// The rung that was met, and the revision.
-    pub(crate) met_rung: Option<(usize, Revision)>,
-    /// Why each earlier rung failed.
-    pub(crate) failed: Vec<&'static str>,
-    /// The log knows the request ID for a different write, so this one was discarded.
-    pub(crate) is_reused: bool,
-}
-
-impl StrongOutcome {
-    /// Records that all remaining strong rungs fail for one reason.
-    pub(super) fn fail_rest(&mut self, request: &WriteRequest, reason: &'static str) {
-        self.failed.resize(request.strong.len(), reason);
     }
 }
 

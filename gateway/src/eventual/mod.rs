@@ -474,12 +474,15 @@ impl Gateway {
         let consistency = request.consistency.as_ref();
         let mode = keyspace.options.mode;
         let plan = consistency::write_plan(&keyspace.name, mode, Operation::Write, consistency)?;
+        let ttl = typed::update_ttl(request.ttl_ms, &keyspace.options, &catalog)?;
         let plan = match plan {
             WritePlan::Eventual(plan) => plan,
             WritePlan::Strong(_)
                 if mode == Mode::Mixed && catalog.cluster_version() >= ONE_COPY_VERSION =>
             {
-                return self.linearizable_update(keyspace, &request, context).await;
+                return self
+                    .linearizable_update(keyspace, &request, ttl, context)
+                    .await;
             }
             // Older nodes can only commit the deltas of an eventual write.
             WritePlan::Strong(budget) if mode == Mode::Mixed => EventualPlan {
@@ -499,7 +502,7 @@ impl Gateway {
             plan: &plan,
             update,
             context: request.context.as_ref(),
-            ttl: typed::update_ttl(request.ttl_ms, &keyspace.options, &catalog)?,
+            ttl,
             request_id: self.resolve_write_id(request.request_id.as_ref())?,
             is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };

@@ -9,7 +9,6 @@ use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::causal::{Dots, log_dot};
 use quorate_types::{Effect, Operation, boxed_future};
 
-use crate::eventual::typed;
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -18,7 +17,8 @@ use crate::request::key::KeyRef;
 use crate::strong::write::CommittedWrite;
 
 impl Gateway {
-    /// Commits a validated update, and returns the key's value at the update's revision.
+    /// Commits a validated update, and returns the key's value at the update's revision. `ttl` is in
+    /// microseconds; zero: none.
     ///
     /// # Errors
     ///
@@ -28,9 +28,9 @@ impl Gateway {
         &self,
         keyspace: &KeyspaceView,
         request: &v1::UpdateRequest,
+        ttl: u64,
         context: Context,
     ) -> Result<v1::UpdateResponse, GatewayError> {
-        let ttl = typed::update_ttl(request.ttl_ms, &keyspace.options, &self.node().catalog())?;
         let level = (Operation::Write, request.consistency.as_ref());
         let mut write = self.prepare_write(
             keyspace,
