@@ -55,8 +55,10 @@ async fn attempts_share_a_request_id_and_new_writes_get_another() {
         .map(|seen| seen.request_id())
         .collect();
     assert_eq!(request_ids.len(), 4);
-    assert_eq!(request_ids[0], request_ids[1]);
-    assert_eq!(request_ids[1], request_ids[2]);
+    for mut retry in [request_ids[1], request_ids[2]] {
+        assert!(retry.retry_age_us.replace(0) > Some(0));
+        assert_eq!(retry, request_ids[0]);
+    }
     assert_eq!(request_ids[3].client, request_ids[0].client);
     assert_eq!(request_ids[3].sequence, request_ids[0].sequence + 1);
     assert_eq!(request_ids[0].client, client.client_id().0);

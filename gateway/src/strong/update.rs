@@ -6,8 +6,8 @@ use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::changes;
 use quorate_proto::internal::{Update, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
-use quorate_types::causal::{Dots, log_dot};
-use quorate_types::{Effect, Operation, boxed_future};
+use quorate_types::causal::Dots;
+use quorate_types::{Effect, Operation, Revision, boxed_future};
 
 use crate::gateway::Gateway;
 use crate::request::context::Context;
@@ -15,6 +15,12 @@ use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
 use crate::request::key::KeyRef;
 use crate::strong::write::CommittedWrite;
+
+/// The ID of an update, in the form `NODE.INCARNATION:COUNTER` that programs expect at every level. It is the
+/// revision in seconds and microseconds, after a node ID that no node has.
+fn write_id_of(revision: Revision) -> String {
+    format!("0.{}:{}", revision.0 / 1_000_000, revision.0 % 1_000_000)
+}
 
 impl Gateway {
     /// Commits a validated update, and returns the key's value at the update's revision. `ttl` is in
@@ -96,7 +102,7 @@ impl Gateway {
             mut receipt,
         } = committed;
         group.count_request(Some(&key_ref.key));
-        let dot = log_dot(proposed.applied.revision).to_string();
+        let dot = write_id_of(proposed.applied.revision);
         let state = match group.state_after(&key_ref.key, proposed.applied) {
             Some(state) => state,
             // A later sum could be another increment's result too.

@@ -38,10 +38,19 @@ impl World {
                 let mut filled = replicas.clone();
                 filled.retain(|at| !self.awaits_snapshot(state, *at, range));
                 // A strict quorum must read what it replaces, and a replica serves no reads until it is filled.
-if matches!(service, Service::EventualWrite { copies: 2.., strict: true }) {
-filled.retain(|at| self.process(*at).is_none_or(|it| it.eventual.is_filled(range.id)));
-}
-// A node cannot tell that another replica is empty, and may choose a coordinator that depends on it.
+                if matches!(
+                    service,
+                    Service::EventualWrite {
+                        copies: 2..,
+                        strict: true
+                    }
+                ) {
+                    filled.retain(|at| {
+                        self.process(*at)
+                            .is_none_or(|it| it.eventual.is_filled(range.id))
+                    });
+                }
+                // A node cannot tell that another replica is empty, and may choose a coordinator that depends on it.
                 let has_empty_peer = replicas
                     .iter()
                     .any(|at| *at != node && !filled.contains(at));
