@@ -182,3 +182,21 @@ fn strict_quorums_overlap_without_the_leader() {
         assert_eq!(keyspace.settled("k").await, [""; 0]);
     });
 }
+
+#[test]
+fn a_fence_finds_a_strict_write_that_missed_the_leader() {
+    with_cluster(7, |world| async move {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        let (writer, leader) = (keyspace.followers[0], keyspace.leader);
+        world.network.block(node_id(writer), node_id(leader));
+        let written = keyspace
+            .write(writer, "k", put("v"), "eventual:quorum,strict@60")
+            .await;
+        assert_eq!(written.receipt.fallback, "leader");
+        for fence in [false, true] {
+            let mut request = keyspace.get_request("k", LINEARIZABLE);
+            request.consistency.as_mut().unwrap().fence = fence;
+            assert_eq!(world.get(leader, request).await.found, fence);
+        }
+    });
+}
