@@ -27,10 +27,20 @@ use crate::harness::{READY_TIMEOUT, quorate_command, run_to_completion, wait_unt
 
 fn unpack(release: &str, archive: &str) -> TempDir {
     let directory = tempfile::tempdir().unwrap();
-    let paths = ["gz", "xz"].map(|format| fixture(&format!("{release}/{archive}.tar.{format}")));
+    let mut path = fixture(&format!("{release}/{archive}.tar.gz"));
+    // A minimal system has gzip, but no xz.
+    let mut decompressed = NamedTempFile::new().unwrap();
+    if let Ok(compressed) = std::fs::read(path.with_extension("xz")) {
+        std::io::copy(
+            &mut lzma_rust2::XzReader::new(&compressed[..], false),
+            &mut decompressed,
+        )
+        .unwrap();
+        path = decompressed.path().to_owned();
+    }
     let output = Command::new("tar")
         .args(["--no-same-owner", "-xf"])
-        .arg(paths.iter().find(|path| path.exists()).unwrap())
+        .arg(path)
         .current_dir(directory.path())
         .output()
         .expect("failed to run tar");
