@@ -78,6 +78,13 @@ func reject(reason string, effect Effect) error {
 	return st.Err()
 }
 
+// attemptAndRetry checks that two request IDs differ only in that one is marked as a retry.
+func attemptAndRetry(t *testing.T, a, b *pb.RequestId) {
+	t.Helper()
+	equal(t, RequestID{a.Client, a.Sequence, a.FirstTried}, RequestID{b.Client, b.Sequence, b.FirstTried})
+	equal(t, a.GetRetryAgeUs() > 0, b.GetRetryAgeUs() == 0)
+}
+
 func TestLostWriteIsRetriedOnAnotherNodeWithTheSameRequestID(t *testing.T) {
 	for _, failure := range []func(context.Context) error{dropConnection, hang} {
 		first, second := startNode(t, failure), startNode(t, succeed)
@@ -86,7 +93,7 @@ func TestLostWriteIsRetriedOnAnotherNodeWithTheSameRequestID(t *testing.T) {
 		must(t, err)
 		equal(t, written.Revision, 7)
 		equal(t, len(first.received())+len(second.received()), 2)
-		equal(t, first.received()[0].RequestId.String(), second.received()[0].RequestId.String())
+		attemptAndRetry(t, first.received()[0].RequestId, second.received()[0].RequestId)
 		equal(t, first.received()[0].RequestId.Client != 0, true)
 	}
 }
@@ -101,7 +108,7 @@ func TestCallerCanRetryALostWriteWithItsRequestID(t *testing.T) {
 	equal(t, lost.Attempts > 1, true)
 	_, err = connectTo(t, Options{Endpoints: []string{healthyNode.endpoint}}).Put(t.Context(), "k", []byte("v"), As(lost.Request))
 	must(t, err)
-	equal(t, healthyNode.received()[0].RequestId.String(), broken.received()[0].RequestId.String())
+	attemptAndRetry(t, healthyNode.received()[0].RequestId, broken.received()[0].RequestId)
 }
 
 func TestUnreachableEndpointHasNoEffect(t *testing.T) {

@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { afterEach, test } from "node:test";
 import { status } from "@grpc/grpc-js";
 import { type Client, connect, QuorateError } from "../src/index.js";
+import type { RequestId } from "../src/proto/quorate/v1/kv_pb.js";
 import { lost, MockNode, rejection } from "./mock-node.js";
 
 const started: { nodes: MockNode[]; clients: Client[] } = { nodes: [], clients: [] };
@@ -24,6 +25,11 @@ function client(nodes: MockNode[], options = {}): Client {
   return created;
 }
 
+function assertAttemptAndRetry(one?: RequestId, other?: RequestId): void {
+  assert.deepEqual({ ...one, retryAgeUs: 0n }, { ...other, retryAgeUs: 0n });
+  assert.notEqual(one?.retryAgeUs === 0n, other?.retryAgeUs === 0n);
+}
+
 async function failureOf(request: Promise<unknown>): Promise<QuorateError> {
   const error = await request.then(
     () => assert.fail("it succeeded"),
@@ -41,7 +47,7 @@ test("lost write is retried on another node with the same request ID", async () 
     [1, 1],
   );
   assert.ok(nodes[0].requests[0].requestId?.client);
-  assert.deepEqual(nodes[0].requests[0].requestId, nodes[1].requests[0].requestId);
+  assertAttemptAndRetry(nodes[0].requests[0].requestId, nodes[1].requests[0].requestId);
 });
 
 test("caller can retry a lost write with its request ID", async () => {
@@ -51,7 +57,7 @@ test("caller can retry a lost write with its request ID", async () => {
   assert.ok(failure.attempts > 1);
   assert.equal(failure.attempts, broken.requests.length);
   await client([healthy]).put("k", "v", { requestId: failure.requestId });
-  assert.deepEqual(healthy.requests[0].requestId, broken.requests[0].requestId);
+  assertAttemptAndRetry(healthy.requests[0].requestId, broken.requests[0].requestId);
 });
 
 test("unreachable endpoint has no effect", async () => {

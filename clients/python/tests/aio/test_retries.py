@@ -9,6 +9,11 @@ import quorate.aio
 from quorate._proto import kv_pb2 as kv
 
 
+def assert_attempt_and_retry(*ids):
+    assert len({(it.client, it.sequence, it.first_tried) for it in ids}) == 1
+    assert sorted(it.retry_age_us > 0 for it in ids) == [False, True]
+
+
 def drop_connection(request, context):
     context.abort(grpc.StatusCode.UNAVAILABLE, "the connection broke")
 
@@ -18,7 +23,7 @@ async def test_lost_write_is_retried_on_another_node_with_the_same_request_id(no
     async with quorate.aio.connect([first.endpoint, second.endpoint]) as client:
         assert (await client.put("k", "v")).revision == 7
     assert len(first.requests) == len(second.requests) == 1
-    assert first.requests[0].request_id == second.requests[0].request_id
+    assert_attempt_and_retry(first.requests[0].request_id, second.requests[0].request_id)
     assert first.requests[0].request_id.client != 0
 
 
@@ -43,7 +48,7 @@ async def test_caller_can_retry_a_lost_write_with_its_request_id(node):
     assert len(broken.requests) > 1
     async with quorate.aio.connect(healthy.endpoint) as client:
         await client.put("k", "v", request_id=failure.value.request)
-    assert healthy.requests[0].request_id == broken.requests[0].request_id
+    assert_attempt_and_retry(healthy.requests[0].request_id, broken.requests[0].request_id)
 
 
 async def test_unreachable_endpoint_has_no_effect(node):
