@@ -369,7 +369,7 @@ fn planned(
         // As if the coordinator had caught up with the session.
         None => {
             session = {
-                let mut seen = current_state.context().without(later);
+                let mut seen = context_without(current_state, later);
                 if !state_covers_session {
                     Context::refuse_unwritten(&request.session.dots, actor, last)?;
                     seen.union(&request.session.dots);
@@ -394,4 +394,38 @@ fn planned(
         source,
         &request.update,
     )?)
+}
+
+/// The context of `state` without the live dots in `kept`.
+fn context_without(state: &KeyState, kept: &Dots) -> Dots {
+    // The difference drops retired incarnations, whose values may still be live.
+    let mut context = state.context().without(kept);
+    for (dot, _) in state.live().filter(|(dot, _)| !kept.contains(*dot)) {
+        context.insert(*dot);
+    }
+    context
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_types::causal::Clock;
+
+    use super::*;
+
+    #[test]
+    fn a_narrowed_context_covers_the_values_of_retired_incarnations() {
+        let dots = [1, 2].map(|counter| Dot::new(Actor { disk: 1, start: 1 }, counter));
+        let value = Delta {
+            value: Some("v".into()),
+            ..Delta::no_op(dots[0])
+        }
+        .live_value()
+        .unwrap();
+        let mut clock = Clock::default();
+        clock.close(1, 2);
+        assert!(clock.dots().is_closed(dots[0].actor));
+        let state = KeyState::new(dots.map(|dot| (dot, value.clone())), clock.dots().clone());
+        let context = context_without(&state, &[dots[1]].into_iter().collect());
+        assert_eq!(dots.map(|dot| context.contains(dot)), [true, false]);
+    }
 }
