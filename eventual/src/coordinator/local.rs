@@ -128,7 +128,13 @@ impl LocalWriter<'_> {
                 .rungs
                 .iter()
                 .any(|rung| placement.overlaps_log(rung.copies));
-        let committed = if request.sent_at.is_some() && request.session.is_coarse {
+        let has_parts = placement.has_log
+            && self.is_primary
+            && matches!(
+                request.update,
+                Update::Add(_) | Update::Remove(_) | Update::Fields(_)
+            );
+        let committed = if has_parts || request.sent_at.is_some() && request.session.is_coarse {
             self.committed_key()?
         } else {
             KeyState::default()
@@ -151,7 +157,10 @@ impl LocalWriter<'_> {
                 fallback = Some(Fallback::Retry);
             }
             let may_fold = has_amounts && !is_ladder && !inner.folds.is_put_off(&view, actor);
-            let planned = planned(request, placement, &view, &later, actor, last, may_fold)?;
+            let mut planned = planned(request, placement, &view, &later, actor, last, may_fold)?;
+            if has_parts {
+                self.spare_other_parts(&mut planned, &view, &committed);
+            }
             if let Some(hold) = hold {
                 let dots = (last + 1..)
                     .map(|counter| Dot::new(actor, counter))
@@ -276,6 +285,51 @@ impl LocalWriter<'_> {
             has_deleted_key: record.removal == Some(Removal::All),
             is_ladder: record.is_ladder,
             fallback: record.fallback.map_or("", Fallback::as_str).to_owned(),
+        }
+    }
+
+    /// Narrows the contexts of a set or map update that leaves tentative values in place. They list the values that
+    /// those have replaced, so a log that receives this update first would lack an element or field.
+    fn spare_other_parts(
+        &self,
+        planned: &mut [PlannedDelta],
+        view: &KeyState,
+        committed: &KeyState,
+    ) {
+        let mut replaced = Dots::new();
+        for delta in &*planned {
+            replaced.union(&delta.context);
+        }
+        let live = || view.live().map(|(dot, _)| *dot);
+        if replaced.is_empty()
+            || live().all(|dot| replaced.contains(dot) || committed.context().contains(dot))
+        {
+            return;
+        }
+        let source = WriteSource {
+            seen: WriteContext::Coordinator,
+            actor: Actor::MERGE,
+            now: self.request.timestamp,
+        };
+        // The same update of the committed state identifies the committed values of its own parts.
+        let Ok(in_log) = plan(
+            self.placement.policy,
+            &Limits::default(),
+            committed,
+            source,
+            &self.request.update,
+        ) else {
+            return;
+        };
+        let live: Dots = live().collect();
+        for (delta, in_log) in planned
+            .iter_mut()
+            .zip(in_log)
+            .filter(|(delta, _)| !delta.folds)
+        {
+            let mut context = delta.context.intersection(&in_log.context);
+            context.union(&delta.context.intersection(&live));
+            delta.context = context;
         }
     }
 

@@ -200,3 +200,26 @@ fn a_fence_finds_a_strict_write_that_missed_the_leader() {
         }
     });
 }
+
+#[test]
+fn an_update_that_overtakes_another_removes_no_other_element() {
+    with_cluster(8, |world| async move {
+        let keyspace = Keyspace::create(&world, "mixed", "set").await;
+        let add = |element: &'static str| Update::Add(vec![element.into()]);
+        let writer = keyspace.followers[0];
+        keyspace.write(writer, "k", add("a"), "eventual:all").await;
+        sleep(SETTLE).await;
+        world.isolate(writer);
+        keyspace.write(writer, "k", add("a"), "eventual:one").await;
+        sleep(Duration::from_millis(30)).await;
+        world.network.heal();
+        keyspace.write(writer, "k", add("b"), "eventual:one").await;
+        for _ in 0..30 {
+            sleep(Duration::from_millis(10)).await;
+            assert_eq!(
+                keyspace.read(keyspace.leader, "k", LINEARIZABLE).await[0],
+                "a"
+            );
+        }
+    });
+}
