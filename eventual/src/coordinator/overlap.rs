@@ -256,6 +256,10 @@ impl EventualNode {
                 .await?;
         }
         let responded = reading.primaries();
+        // This node has no replica, and does not know yet that the range has ended.
+        if reading.refusals >= placement.holders.primaries.len() && !request.strong.is_empty() {
+            return Err(EventualError::NoRange(request.range));
+        }
         rungs.retain(|rung| !rung.strict || rung.required <= responded.max(1));
         if rungs.is_empty() && request.strong.is_empty() {
             return Err(EventualError::TooFewResponses {

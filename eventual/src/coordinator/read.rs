@@ -234,6 +234,8 @@ pub(super) struct ReadOperation {
     /// The write that the read is made for. Peers return its earlier attempt.
     pub(super) write: Option<WriteIdentity>,
     strict: bool,
+    /// How many nodes have rejected the read.
+    pub(super) refusals: usize,
     /// See `Fetch::catch_up_ms`.
     catch_up_ms: u32,
     /// The primaries that were unreachable at the start.
@@ -279,6 +281,7 @@ impl ReadOperation {
             write: None,
             strict: request.strict,
             catch_up_ms: 0,
+            refusals: 0,
             unreachable: targets.missing,
             range: request.range,
             key: request.key.clone(),
@@ -386,6 +389,7 @@ impl ReadOperation {
         (node, response): (NodeId, Result<ReplicaResponse, PeerFailure>),
     ) -> bool {
         self.in_flight.retain(|in_flight| *in_flight != node);
+        self.refusals += usize::from(matches!(response, Err(PeerFailure::Refused { .. })));
         response
             .map(|replica_response| self.record_response(replica_response))
             .is_ok()

@@ -50,8 +50,8 @@ impl LocalWriter<'_> {
         }
         let outcome = self.try_rungs(&held.record, strong).await?;
         self.add_replaced(&mut held.record, &outcome)?;
-        // Deltas that an earlier attempt may have published must stay as they are.
-        let is_discarded = (outcome.has_other_dots || outcome.is_reused) && !held.replayed;
+        // An earlier attempt may have acknowledged these deltas. They can then go only if the log has the same write.
+        let is_discarded = outcome.has_other_dots || outcome.is_reused && !held.replayed;
         let replayed = held.replayed || outcome.is_replayed;
         // If the range has ended meanwhile, its successor delivers the hint.
         let published = self.publish(&held, hold.dots(), is_discarded);
@@ -197,7 +197,9 @@ impl LocalWriter<'_> {
         if is_discarded {
             record.deltas = dots.iter().map(|dot| Delta::no_op(*dot).encode()).collect();
             if let Some((id, _)) = self.request.request_id {
-                self.inner.dedup.lock().remove(self.request.range, id);
+                let mut dedup = self.inner.dedup.lock();
+                let range = dedup.range_of(self.request.range, &self.placement.ancestors, id);
+                dedup.remove(range, id);
             }
             self.replica.submit_step(&delete_hints)?;
         }

@@ -10,7 +10,8 @@ use crate::request::context::Context;
 impl Gateway {
     /// Whether this node runs a ladder itself although it has no replica of the range. Forwarding to a
     /// replica that has just become unreachable would use up the deadline and leave the outcome unknown.
-    /// Updates of typed keys are still forwarded, because they need a replica's state.
+    /// Updates of typed keys are still forwarded, because they need a replica's state. So are all writes during a
+    /// split or merge, of whose end this node would learn too late.
     pub(crate) fn runs_ladder_locally(&self, write: &EventualWrite<'_>, context: &Context) -> bool {
         let is_plain = match write.update {
             Update::Put(_) | Update::Delete => true,
@@ -30,6 +31,7 @@ impl Gateway {
         is_plain
             && is_ladder
             && !is_replica
+            && !write.key_ref.range.lineage.is_changing()
             && !self.node().is_disk_slow(self.node_id())
             && context.forwarded.is_none()
             && has_exact_dots()

@@ -220,11 +220,9 @@ impl Gateway {
         let request = || request(request_id_to_wire(&write_id()));
         let is_local = self.runs_ladder_locally(write, context);
         let (range, quorum) = (key_ref.range, Quorum::for_write(write.plan));
-        if !is_local
-            && let Some(done) = self
-                .forward_to_coordinator(range, context, quorum, resend_policy, lost, request)
-                .await?
-        {
+        let forward =
+            || self.forward_to_coordinator(range, context, quorum, resend_policy, lost, &request);
+        if !is_local && let Some(done) = forward().await? {
             return Ok(done);
         }
         let seen = self.decode_context(key_ref, write.context)?;
@@ -275,8 +273,15 @@ impl Gateway {
             rungs: rungs.collect(),
         };
         self.throttle_eventual_write(&request, context).await?;
-        let done = self.write_through_splits(&mut request, context).await?;
-        respond(self.write_result(write, done, shown, context)?)
+        let done = self.write_through_splits(&mut request, context).await;
+        // The replicas know the successors of a range that has just ended.
+        if is_local
+            && matches!(done, Err(EventualError::NoRange(_)))
+            && let Some(done) = Box::pin(forward()).await?
+        {
+            return Ok(done);
+        }
+        respond(self.write_result(write, done?, shown, context)?)
     }
 
     /// A time that every node's clock had reached when this node's showed `time`.

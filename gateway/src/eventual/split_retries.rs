@@ -29,7 +29,10 @@ impl Gateway {
                 Err(error) => error,
             };
             let catalog = self.node().catalog();
-            let should_retry = self.is_caused_by_split(&error, request, &catalog);
+            // Another coordinator would duplicate a write that is stored here, so wait until its new range opens.
+            let is_opening = lost.is_some()
+                && matches!(error, EventualError::Filling(_) | EventualError::NoRange(_));
+            let should_retry = is_opening || self.is_caused_by_split(&error, request, &catalog);
             let error = match lost.take() {
                 Some(lost) if error.effect() == Effect::None => lost,
                 _ => error,
