@@ -215,6 +215,11 @@ impl Gateway {
         group.count_request(Some(&read.key));
         let table = group.table();
         let at = snapshot.at;
+        // A prepared transaction may still write the key below later revisions.
+        let applied = (level != ReadLevel::Linearizable && at.is_none()).then(|| group.applied());
+        let reserved_above = applied
+            .filter(|it| it.may_write && group.is_reserved(&read.key))
+            .map(|it| it.closed.0);
         let view = match at {
             None if key_ref.keyspace.options.mode == Mode::Mixed => {
                 self.committed_key_view(key_ref, group)?
@@ -229,6 +234,9 @@ impl Gateway {
         let observed = view.seen.as_ref().map_or(Observed::Values, Observed::Key);
         let mut receipt =
             self.read_receipt(&read.session, group, snapshot, observed, level, context);
+        if let Some(closed) = reserved_above {
+            receipt.revision = closed.max(view.entry.as_ref().map_or(0, |entry| entry.revision));
+        }
         if at.is_none() && key_ref.keyspace.options.mode == Mode::Mixed {
             let range = key_ref.range.id;
             receipt.tentative = self.eventual().is_tentative(range, &key_ref.key)?;
