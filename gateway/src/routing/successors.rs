@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::v1::{self, pipeline_request::Request};
-use quorate_types::{RangeId, RequestHandle, boxed_future};
+use quorate_types::{RangeId, Reason, RequestHandle, boxed_future};
 
 use crate::gateway::Gateway;
 use crate::request::context::Context;
@@ -19,6 +19,20 @@ use crate::routing::leader::adjust_error_effect;
 
 /// Pause between two attempts on a range that is being merged.
 const MERGE_RETRY_PAUSE: Duration = Duration::from_millis(10);
+/// How often a read chooses a new snapshot because its last one has left the history.
+const SNAPSHOT_RETRIES_MAX: usize = 3;
+
+/// Whether a read failed only because the snapshot that the gateway chose for its first page was collected. The
+/// revision of an idle or lagging replica can be older than the history.
+fn has_lost_own_snapshot(request: &Request, error: &GatewayError) -> bool {
+    let (at_revision, page_token) = match request {
+        Request::Scan(scan) => (scan.at_revision, &scan.page_token),
+        Request::Query(query) => (query.at_revision, &query.page_token),
+        Request::Aggregate(aggregate) => (aggregate.at_revision, &aggregate.page_token),
+        _ => return false,
+    };
+    at_revision == 0 && page_token.is_empty() && error.reason() == Some(Reason::RevisionCollected)
+}
 
 /// Rewrites a batch's errors so that none claims "no effect" for a write that a range may have applied before
 /// it ended.
@@ -57,11 +71,20 @@ impl Gateway {
         if may_retry {
             context.is_id_generated = self.ensure_request_id(request);
         }
-        match self.execute(request, context).await {
-            Err(ended @ GatewayError::RangeEnded { .. }) if may_retry => {
-                self.retry_on_successors(request, context, ended).await
+        let mut retries_left = SNAPSHOT_RETRIES_MAX;
+        loop {
+            let result = match self.execute(request, context).await {
+                Err(ended @ GatewayError::RangeEnded { .. }) if may_retry => {
+                    self.retry_on_successors(request, context, ended).await
+                }
+                result => result,
+            };
+            match result {
+                Err(error) if retries_left > 0 && has_lost_own_snapshot(request, &error) => {
+                    retries_left -= 1
+                }
+                result => return result,
             }
-            result => result,
         }
     }
 
