@@ -105,7 +105,10 @@ impl EventualNode {
         let log_timeout = placement
             .overlaps_log(request.copies)
             .then(|| inner.step_timeout(&placement, request.deadline));
-        let is_behind_log = reading.query(copies, log_timeout, request.deadline).await?;
+        // Boxed, to keep the future of a local read small.
+        let needs_peers = log_timeout.is_some() || reading.primaries() < copies;
+        let is_behind_log =
+            needs_peers && Box::pin(reading.query(copies, log_timeout, request.deadline)).await?;
         if reading.counted() < copies {
             return Err(EventualError::TooFewResponses {
                 range: request.range,
@@ -330,7 +333,6 @@ impl ReadOperation {
         deadline: Instant,
     ) -> Result<bool, EventualError> {
         let is_behind_log = match log_timeout {
-            None if self.primaries() >= copies => return Ok(false),
             Some(timeout) if self.primaries() > 0 => {
                 let (inner, key) = (self.inner.clone(), self.key.clone());
                 let catch_up = inner.catch_up_with_log(self.range, Some(&key), timeout);
