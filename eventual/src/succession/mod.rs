@@ -28,6 +28,19 @@ const INLINE_PAGES_MAX: usize = 32;
 
 type Successors = BTreeMap<RangeId, Arc<RangePlacement>>;
 
+/// Whether the local log of a range with these ancestors was built from that of `former`.
+///
+/// That is known only for a parent. This node may have missed the end of a range in between, and then has an empty
+/// log until a snapshot arrives. With the clock of `former`, its rows would mark committed values as replaced.
+fn continues_log(ancestors: &[RangeId], former: RangeId, ending: Option<RangeEnd>) -> bool {
+    let is_last = |range| ancestors.last() == Some(&range);
+    match ending {
+        Some(RangeEnd::Split) => is_last(former),
+        Some(RangeEnd::Merged(neighbour)) => is_last(former) || is_last(neighbour),
+        Some(RangeEnd::Pending) | None => false,
+    }
+}
+
 impl Inner {
     /// Completes the inheritance of replicas that were opened before their ranges began to serve.
     pub(crate) fn complete_inheritances(&self) {
@@ -126,7 +139,7 @@ impl Inner {
         successors.retain(|_, placement| placement.has_log || !former.is_blank());
         let ranges: Vec<RangeId> = successors.keys().copied().collect();
         former.retain_transfers(&ranges);
-        self.begin_transfers(former, &successors, ending.is_some())?;
+        self.begin_transfers(former, &successors, ending)?;
         former.complete_transfers(has_all_parents)?;
         if !ranges.iter().all(|range| former.has_passed_to(*range)) {
             self.copying.schedule(former.range);
@@ -160,7 +173,7 @@ impl Inner {
         &self,
         former: &Replica,
         successors: &Successors,
-        log_continues: bool,
+        ending: Option<RangeEnd>,
     ) -> Result<(), EventualError> {
         let mut has_begun = false;
         for (range, placement) in successors {
@@ -170,6 +183,7 @@ impl Inner {
             }
             let successor = self.get_or_open(*range)?;
             let terms = if placement.has_log {
+                let log_continues = continues_log(&placement.ancestors, former.range, ending);
                 Some(self.overlay_terms(&successor, placement, log_continues))
             } else {
                 self.records_terms(former, &successor, placement)
@@ -285,5 +299,20 @@ impl Inner {
             self.copying.forget(range);
             self.drop_replica(range).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_log_of_a_parent_continues() {
+        let [first, left, right, merged] = [3, 7, 8, 9].map(RangeId);
+        let (split, merge) = (Some(RangeEnd::Split), Some(RangeEnd::Merged(right)));
+        assert!(continues_log(&[first], first, split));
+        assert!(!continues_log(&[first, left], first, split));
+        assert!(continues_log(&[first, left, right], left, merge));
+        assert!(!continues_log(&[first, left, right, merged], left, merge));
     }
 }
