@@ -158,9 +158,7 @@ impl LocalWriter<'_> {
             }
             let may_fold = has_amounts && !is_ladder && !inner.folds.is_put_off(&view, actor);
             let mut planned = planned(request, placement, &view, &later, actor, last, may_fold)?;
-            if has_parts {
-                self.spare_other_parts(&mut planned, &view, &committed);
-            }
+            let is_narrowed = has_parts && self.spare_other_parts(&mut planned, &view, &committed);
             if let Some(hold) = hold {
                 let dots = (last + 1..)
                     .map(|counter| Dot::new(actor, counter))
@@ -176,8 +174,8 @@ impl LocalWriter<'_> {
             }
             removal = (request.update == Update::Delete)
                 .then(|| Removal::classify(placement.policy, &view, &planned, request.timestamp));
-            planned_from =
-                (may_reach_log && placement.policy.is_typed()).then(|| view.into_owned());
+            planned_from = (may_reach_log && placement.policy.is_typed() && !is_narrowed)
+                .then(|| view.into_owned());
             Ok(planned)
         };
         let stamp = WriteMetadata {
@@ -290,12 +288,14 @@ impl LocalWriter<'_> {
 
     /// Narrows the contexts of a set or map update that leaves tentative values in place. They list the values that
     /// those have replaced, so a log that receives this update first would lack an element or field.
+    ///
+    /// Returns whether it did. The update must then have no prerequisites, which would remove nothing from the log.
     fn spare_other_parts(
         &self,
         planned: &mut [PlannedDelta],
         view: &KeyState,
         committed: &KeyState,
-    ) {
+    ) -> bool {
         let mut replaced = Dots::new();
         for delta in &*planned {
             replaced.union(&delta.context);
@@ -303,8 +303,9 @@ impl LocalWriter<'_> {
         let live = || view.live().map(|(dot, _)| *dot);
         if replaced.is_empty()
             || live().all(|dot| replaced.contains(dot) || committed.context().contains(dot))
+            || planned.iter().any(|delta| delta.folds)
         {
-            return;
+            return false;
         }
         let source = WriteSource {
             seen: WriteContext::Coordinator,
@@ -319,18 +320,15 @@ impl LocalWriter<'_> {
             source,
             &self.request.update,
         ) else {
-            return;
+            return false;
         };
         let live: Dots = live().collect();
-        for (delta, in_log) in planned
-            .iter_mut()
-            .zip(in_log)
-            .filter(|(delta, _)| !delta.folds)
-        {
+        for (delta, in_log) in planned.iter_mut().zip(in_log) {
             let mut context = delta.context.intersection(&in_log.context);
             context.union(&delta.context.intersection(&live));
             delta.context = context;
         }
+        true
     }
 
     /// The values in `view` that the write must keep, because they may follow an earlier attempt of it.
