@@ -165,19 +165,17 @@ impl LocalWriter<'_> {
         command
     }
 
-    /// Adds what the log has replaced to the delta of a put or delete. A replica that receives the delta before it
+    /// Adds what the log has replaced to the write's last delta. A replica that receives the delta before it
     /// applies the entry would show those values as siblings.
     fn add_replaced(
         &self,
         record: &mut AppliedRecord,
         outcome: &LadderOutcome,
     ) -> Result<(), EventualError> {
-        let has_replaced_all = outcome.is_linearizable
-            && self.request.seen.is_none()
-            && matches!(self.request.update, Update::Put(_) | Update::Delete);
-        let replaced = dots_from_wire(&outcome.context_before)?;
+        let has_replaced_all = outcome.is_linearizable && self.request.seen.is_none();
+        let replaced = dots_from_wire(&outcome.replaced)?;
         // If the log knew the dot, the attempt has had no effect.
-        if let [encoded] = &mut record.deltas[..]
+        if let Some(encoded) = record.deltas.last_mut()
             && has_replaced_all
             && !replaced.contains(record.dot)
         {

@@ -368,8 +368,8 @@ impl CommittedState for RaftCommittedState {
             has_deleted_key,
             ..LadderOutcome::default()
         };
-        if let ApplyOutcome::Updated { context_before, .. } = &applied.outcome {
-            outcome.context_before = context_before.to_bytes();
+        if let ApplyOutcome::Updated { replaced, .. } = &applied.outcome {
+            outcome.replaced = replaced.to_bytes();
         }
         if let Some(delta) = first_delta.filter(|_| applied.replayed) {
             let dot = [Delta::decode(&delta)?.dot].into_iter().collect();

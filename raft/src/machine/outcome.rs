@@ -51,8 +51,8 @@ pub enum ApplyOutcome {
         has_deleted_key: bool,
         /// The key's live values afterwards.
         live: Vec<(Dot, Value)>,
-        /// The key's context before the write.
-        context_before: Box<Dots>,
+        /// For a put or delete, the key's earlier context. Otherwise the values that it replaced, except amounts.
+        replaced: Box<Dots>,
     },
     /// A result from the deduplication window. The caller knows which kind of write it was.
     Deduplicated {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use quorate_proto::changes;
 use quorate_proto::internal::Update;
 use quorate_storage::engine::EngineError;
-use quorate_types::causal::{Delta, Dots, LadderDeltas, LogWrite};
+use quorate_types::causal::{Delta, Dots, LadderDeltas, LogWrite, Part, Update as Change};
 use quorate_types::{Revision, Timestamp};
 
 use super::{ApplyOutcome, ApplyRefusal, Machine, Results, Store, live_values};
@@ -25,7 +25,8 @@ impl Machine {
         };
         let key = update.key;
         let before = live_values(&key, store.get(&key)?)?;
-        let context_before = Box::new(self.causal.seen(Revision(first.0 - 1), &key));
+        let whole_key = matches!(write.update, Change::Put(_) | Change::Delete)
+            .then(|| self.causal.seen(Revision(first.0 - 1), &key));
         let after = match self.causal.write(first, &key, before.clone(), write) {
             Ok(after) => after,
             Err(error) => {
@@ -49,9 +50,22 @@ impl Machine {
         let existed = before
             .iter()
             .any(|(_, value)| value.is_visible(Timestamp(first.0)));
+        let replaced = whole_key.unwrap_or_else(|| {
+            let is_gone = |dot| {
+                after
+                    .live
+                    .binary_search_by_key(dot, |(dot, _)| *dot)
+                    .is_err()
+            };
+            before
+                .iter()
+                .filter(|(dot, value)| is_gone(dot) && !Part::is_amount(&value.payload))
+                .map(|(dot, _)| *dot)
+                .collect()
+        });
         Ok(ApplyOutcome::Updated {
             is_linearizable: after.is_linearizable,
-            context_before,
+            replaced: Box::new(replaced),
             has_deleted_key: existed && after.live.is_empty(),
             live: if matches!(results, Results::Wanted) {
                 after.live
