@@ -28,6 +28,22 @@ pub fn escape(bytes: &[u8]) -> String {
     text
 }
 
+/// The directory of a prefix's steps, rollouts and instances. `stem` is the prefix without its last `/`.
+pub fn config_dir(stem: &[u8]) -> String {
+    match stem {
+        // A lone `%` is not a valid escape sequence, so it can represent the empty prefix.
+        [] => format!("{CONFIG_FOLDERS}%/"),
+        _ => format!("{CONFIG_FOLDERS}{}/", escape(stem)),
+    }
+}
+
+/// Whether a running instance writes this key, and writes it again if it is lost.
+pub fn is_instance_key(key: &[u8]) -> bool {
+    key.strip_prefix(CONFIG_FOLDERS.as_bytes())
+        .and_then(|rest| rest.splitn(2, |byte| *byte == b'/').nth(1))
+        .is_some_and(|name| name.starts_with(b"instance/"))
+}
+
 /// The key prefixes of the steps of all configurations whose keys start with `prefix`.
 pub fn config_folders(prefix: &[u8]) -> Vec<Bytes> {
     if prefix.is_empty() || prefix.starts_with(crate::RESERVED_PREFIX.as_bytes()) {

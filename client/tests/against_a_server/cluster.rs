@@ -423,6 +423,7 @@ impl SharedState {
                     entries,
                     at_revision: state.revision,
                     receipt: self.receipt(state.revision, false, &Bytes::new()),
+                    ..v1::ScanResponse::default()
                 })
             }
             Request::Batch(batch) => Response::Batch(v1::BatchResponse {

@@ -36,6 +36,19 @@ pub struct Restore {
     pub ended: Revision,
 }
 
+impl Restore {
+    /// Whether all of the source's keys with this prefix were selected. The origin of a restore from a backup
+    /// is `BACKUP/KEYSPACE/PREFIX at TIME`; other sources are always restored in full.
+    pub fn includes(&self, prefix: &[u8]) -> bool {
+        let selection = self.origin.splitn(3, '/').nth(2);
+        selection
+            .and_then(|selection| selection.rsplit_once(" at "))
+            .is_none_or(|(selected, _)| {
+                selected.is_empty() || prefix.escape_ascii().to_string().starts_with(selected)
+            })
+    }
+}
+
 pub(crate) fn restore_record(catalog: &wire::Catalog, id: u32) -> Option<Restore> {
     let (ended, origin) = catalog
         .settings

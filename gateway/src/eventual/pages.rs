@@ -63,6 +63,7 @@ impl Gateway {
                 },
                 at_revision: 0,
                 receipt: Some(receipt),
+                ..v1::ScanResponse::default()
             });
         }
     }

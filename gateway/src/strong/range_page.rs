@@ -352,6 +352,7 @@ impl Gateway {
                 scan.level,
                 context,
             )),
+            ..v1::ScanResponse::default()
         })
     }
 }

@@ -131,6 +131,9 @@ impl Gateway {
             })
             .await?;
         earlier.correct_receipt(page.receipt(), plan, Revision(request.at_revision));
+        page.keyspace_incarnation = keyspace.incarnation.max(1);
+        let restore = keyspace.restore.as_ref();
+        page.is_restored = restore.is_some_and(|restore| restore.includes(&request.prefix));
         Ok(page)
     }
 
@@ -567,6 +570,7 @@ impl Gateway {
             at_revision: page_rows.at.0,
             receipt: Some(merge_receipts(scan, page_rows.receipts)),
             entries: page_rows.entries,
+            ..v1::ScanResponse::default()
         }
     }
 }

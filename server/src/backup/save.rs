@@ -12,6 +12,7 @@ use quorate_gateway::request::errors::GatewayError;
 use quorate_proto::internal::{backup_answer::Answer, backup_call::Call};
 use quorate_proto::saved::content_hash;
 use quorate_proto::v1;
+use quorate_types::config_keys::is_instance_key;
 use quorate_types::limits::SCAN_ROWS_MAX;
 use quorate_types::{Copies, KeyInterval, Mode, Revision, key_at, position_of, user_interval};
 use tokio::time::Instant;
@@ -209,7 +210,7 @@ async fn merged_rows(
     })
 }
 
-/// Whether a keyspace currently has any key.
+/// Whether a keyspace currently has any key, other than the reports of configuration instances.
 pub(super) async fn has_keys(
     gateway: &Gateway,
     keyspace: &KeyspaceView,
@@ -244,7 +245,7 @@ pub(super) async fn has_keys(
             }
             if keys
                 .filter_map(<[_]>::last)
-                .any(|newest| !newest.values.is_empty())
+                .any(|newest| !newest.values.is_empty() && !is_instance_key(&newest.key))
             {
                 return Ok(true);
             }

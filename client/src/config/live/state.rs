@@ -23,6 +23,24 @@ pub struct InstanceReport {
     pub healthy: bool,
     /// The reason for a failure.
     pub detail: String,
+    /// Prefixes of the names that the program uses. Empty if it may use any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub uses: Vec<String>,
+    /// Whether the instance restarts its program for each version, taking turns with others.
+    pub restarts: bool,
+    /// Whether the instance has shut down in an orderly way during a rollout.
+    pub stopped: bool,
+}
+
+impl InstanceReport {
+    /// Whether a change of this name, relative to the instance's prefix, can affect the program.
+    pub fn uses_name(&self, name: &[u8]) -> bool {
+        self.uses.is_empty()
+            || self
+                .uses
+                .iter()
+                .any(|used| name.starts_with(used.as_bytes()))
+    }
 }
 
 /// The version that the cluster assigns to an instance. The fields are those of [`InstanceReport`].
@@ -107,6 +125,7 @@ impl InstanceState {
             round,
             healthy: failure.is_none(),
             detail,
+            ..InstanceReport::default()
         })
     }
 }

@@ -2124,8 +2124,13 @@ type ScanResponse struct {
 	// Empty: this was the last page.
 	NextPageToken []byte `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// The snapshot that was read.
-	AtRevision    uint64   `protobuf:"varint,3,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
-	Receipt       *Receipt `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	AtRevision uint64   `protobuf:"varint,3,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
+	Receipt    *Receipt `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	// Identifies the keyspace. It differs in another cluster, and after the keyspace is recreated or restored.
+	// Earlier releases send 0.
+	KeyspaceIncarnation uint64 `protobuf:"fixed64,5,opt,name=keyspace_incarnation,json=keyspaceIncarnation,proto3" json:"keyspace_incarnation,omitempty"`
+	// The keyspace was created by a completed restore that included all keys with the request's prefix.
+	IsRestored    bool `protobuf:"varint,6,opt,name=is_restored,json=isRestored,proto3" json:"is_restored,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2186,6 +2191,20 @@ func (x *ScanResponse) GetReceipt() *Receipt {
 		return x.Receipt
 	}
 	return nil
+}
+
+func (x *ScanResponse) GetKeyspaceIncarnation() uint64 {
+	if x != nil {
+		return x.KeyspaceIncarnation
+	}
+	return 0
+}
+
+func (x *ScanResponse) GetIsRestored() bool {
+	if x != nil {
+		return x.IsRestored
+	}
+	return false
 }
 
 // The result of an index expression for a key and its value; unset: no result. Numbers sort before text.
@@ -6306,13 +6325,16 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x10KeyspaceInterval\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
-	"\x03end\x18\x03 \x01(\fR\x03end\"\xb6\x01\n" +
+	"\x03end\x18\x03 \x01(\fR\x03end\"\x8a\x02\n" +
 	"\fScanResponse\x12.\n" +
 	"\aentries\x18\x01 \x03(\v2\x14.quorate.v1.KeyValueR\aentries\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\fR\rnextPageToken\x12\x1f\n" +
 	"\vat_revision\x18\x03 \x01(\x04R\n" +
 	"atRevision\x12-\n" +
-	"\areceipt\x18\x04 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\">\n" +
+	"\areceipt\x18\x04 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\x121\n" +
+	"\x14keyspace_incarnation\x18\x05 \x01(\x06R\x13keyspaceIncarnation\x12\x1f\n" +
+	"\vis_restored\x18\x06 \x01(\bR\n" +
+	"isRestored\">\n" +
 	"\x04Term\x12\x14\n" +
 	"\x04text\x18\x01 \x01(\fH\x00R\x04text\x12\x18\n" +
 	"\x06number\x18\x02 \x01(\tH\x00R\x06numberB\x06\n" +

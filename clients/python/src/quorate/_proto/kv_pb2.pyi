@@ -407,16 +407,20 @@ class KeyspaceInterval(_message.Message):
     def __init__(self, keyspace: _Optional[str] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ...) -> None: ...
 
 class ScanResponse(_message.Message):
-    __slots__ = ("entries", "next_page_token", "at_revision", "receipt")
+    __slots__ = ("entries", "next_page_token", "at_revision", "receipt", "keyspace_incarnation", "is_restored")
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     AT_REVISION_FIELD_NUMBER: _ClassVar[int]
     RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    KEYSPACE_INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    IS_RESTORED_FIELD_NUMBER: _ClassVar[int]
     entries: _containers.RepeatedCompositeFieldContainer[KeyValue]
     next_page_token: bytes
     at_revision: int
     receipt: Receipt
-    def __init__(self, entries: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., next_page_token: _Optional[bytes] = ..., at_revision: _Optional[int] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ...) -> None: ...
+    keyspace_incarnation: int
+    is_restored: bool
+    def __init__(self, entries: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., next_page_token: _Optional[bytes] = ..., at_revision: _Optional[int] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., keyspace_incarnation: _Optional[int] = ..., is_restored: bool = ...) -> None: ...
 
 class Term(_message.Message):
     __slots__ = ("text", "number")
