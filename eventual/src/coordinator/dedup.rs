@@ -13,6 +13,8 @@ use crate::coordinator::removal::Removal;
 
 /// Most writes that a coordinator remembers for retries.
 const DEDUP_ENTRIES_MAX: usize = 65_536;
+/// Most bytes of these writes.
+const DEDUP_MAX_BYTES: usize = 64 << 20;
 
 /// Most bytes of other values that a write may carry to the log with its own.
 const PREREQUISITES_MAX_BYTES: usize = 512 << 10;
@@ -33,6 +35,19 @@ pub(crate) struct AppliedRecord {
 }
 
 impl AppliedRecord {
+    /// The deltas that commit the write to the log.
+    pub(crate) fn log_deltas(&self) -> Vec<Bytes> {
+        [&self.prerequisites[..], &self.deltas].concat()
+    }
+
+    fn bytes(&self) -> usize {
+        self.prerequisites
+            .iter()
+            .chain(&self.deltas)
+            .map(Bytes::len)
+            .sum()
+    }
+
     /// Whether the write can be proposed together with its prerequisites.
     pub(crate) fn fits_log_entry(&self) -> bool {
         self.prerequisites.iter().map(Bytes::len).sum::<usize>() <= PREREQUISITES_MAX_BYTES
@@ -72,6 +87,8 @@ pub(crate) struct DedupTable {
     order: VecDeque<(DedupKey, Timestamp)>,
     /// Writes first tried at or before this time may have been evicted.
     floor: Option<Timestamp>,
+    /// The size of all records.
+    bytes: usize,
 }
 
 impl DedupTable {
@@ -109,7 +126,8 @@ impl DedupTable {
 
     /// Forgets a write whose deltas were discarded.
     pub(crate) fn remove(&mut self, range: RangeId, id: RequestId) {
-        self.known.remove(&(range, id));
+        let removed = self.known.remove(&(range, id)).and_then(|it| it.written);
+        self.bytes -= removed.map_or(0, |it| it.bytes());
     }
 
     /// Records the result of an attempt; `None` if the write was rejected.
@@ -123,13 +141,14 @@ impl DedupTable {
             self.known.remove(&key);
             return;
         }
-        if self.order.len() == DEDUP_ENTRIES_MAX
+        while (self.order.len() >= DEDUP_ENTRIES_MAX || self.bytes > DEDUP_MAX_BYTES)
             && let Some((oldest, tried)) = self.order.pop_front()
         {
-            self.known.remove(&oldest);
+            self.remove(oldest.0, oldest.1);
             self.floor = self.floor.max(Some(tried));
         }
         if let Some(known) = self.known.get_mut(&key) {
+            self.bytes += written.as_ref().map_or(0, AppliedRecord::bytes);
             known.written = written;
         }
         self.order.push_back((key, first_tried));
@@ -145,16 +164,21 @@ mod tests {
 
     #[test]
     fn eviction_raises_the_floor() {
+        check_eviction(1, DEDUP_ENTRIES_MAX as u64);
+        check_eviction(1 << 20, 65);
+    }
+
+    fn check_eviction(bytes: usize, capacity: u64) {
         let mut table = DedupTable::default();
         let record = AppliedRecord {
             dot: Dot::new(Actor { disk: 1, start: 1 }, 1),
-            deltas: Vec::new(),
+            deltas: vec![vec![0; bytes].into()],
             prerequisites: Vec::new(),
             removal: None,
             is_ladder: false,
             fallback: None,
         };
-        for sequence in 0..=DEDUP_ENTRIES_MAX as u64 {
+        for sequence in 0..=capacity {
             assert!(table.is_in_window(Timestamp(sequence)));
             let id = RequestId {
                 client: ClientId(1),

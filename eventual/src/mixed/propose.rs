@@ -246,7 +246,7 @@ impl EventualNode {
         }
         let proposal = Proposal::Tentative {
             key: request.key.clone(),
-            deltas: [&record.prerequisites[..], &record.deltas].concat(),
+            deltas: record.log_deltas(),
         };
         for (index, deadline) in request.strong.iter().enumerate() {
             // Boxed, to keep the future of a write without strong rungs small.
