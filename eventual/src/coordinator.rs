@@ -115,9 +115,7 @@ impl WriteRequest {
 
     /// What identifies the write's attempts at other nodes.
     fn identity(&self, placement: &RangePlacement) -> Option<WriteIdentity> {
-        let (id, _) = self
-            .request_id
-            .filter(|_| placement.has_shared_request_ids)?;
+        let (id, _) = self.request_id.filter(|_| placement.supports_one_copy)?;
         Some(WriteIdentity {
             client: id.client.0,
             sequence: id.sequence,
@@ -198,9 +196,9 @@ impl EventualNode {
     /// [`EventualError`], which reports its effect on the data.
     pub async fn write(&self, request: &WriteRequest) -> Result<WriteResult, EventualError> {
         let inner = &self.inner;
-        let placement = inner.placement(request.range)?;
+        let mut placement = inner.placement(request.range)?;
         let replica = inner.replica(request.range)?;
-        let is_primary = placement.holders.is_primary(inner.node);
+        let mut is_primary = placement.holders.is_primary(inner.node);
         let mut targets = inner.targets(&placement.holders);
         let mut rungs = match feasible_rungs(&placement, inner.node, &targets, request) {
             Err(_) if !request.strong.is_empty() && inner.has_majority(&placement) => Vec::new(),
@@ -221,6 +219,9 @@ impl EventualNode {
         if request.must_collect(&rungs) {
             collected = Box::pin(self.collect_state(request, &placement, &mut rungs)).await?;
             known.join(&collected.state);
+            // A replica may have moved meanwhile.
+            placement = inner.placement(request.range)?;
+            is_primary = placement.holders.is_primary(inner.node);
             targets = inner.targets(&placement.holders);
         }
         let required_copies = rungs.iter().map(|rung| rung.required).max().unwrap_or(1);
@@ -236,7 +237,7 @@ impl EventualNode {
         };
         let mut started = Instant::now();
         let mut strong = StrongOutcome::default();
-        let is_decided_first = placement.has_shared_request_ids && !request.strong.is_empty();
+        let is_decided_first = placement.supports_one_copy && !request.strong.is_empty();
         let (applied, durability) = if is_decided_first {
             let stored = Box::pin(writer.run_ladder(&mut strong)).await?;
             started = Instant::now();
@@ -385,12 +386,17 @@ impl LocalWriter<'_> {
             placement.overlaps_log(rung.copies) && !rung.memory && request.is_from_client()
         };
         let commit = async {
-            // Do not wait twice for a log that has just failed to respond.
-            let is_worth_trying = !collected.is_behind_log && request.strong.is_empty();
+            // Do not wait twice for a log that has just failed to respond, unless a ladder gave it little time.
+            let is_worth_trying = !collected.is_behind_log || !request.strong.is_empty();
             let Some(rung) = rungs.iter().find(|rung| is_worth_trying && needs_log(rung)) else {
                 return false;
             };
-            let deadline = Instant::now() + inner.step_timeout(placement, rung.deadline);
+            // This is the last step, so it leaves time only for the response.
+            let now = Instant::now();
+            let deadline = now
+                + inner
+                    .step_timeout_max(placement)
+                    .min((rung.deadline - now) * 3 / 4);
             Box::pin(inner.commit_stored(request, applied, deadline)).await
         };
         let stand_in_delay = |rung: &FeasibleRung| {

@@ -115,8 +115,8 @@ pub struct RangePlacement {
     pub has_log: bool,
     /// Whether all replicas of that log can absorb the dots above a gap in a clock.
     pub absorbs_above_gaps: bool,
-    /// Whether all nodes support ladder attempts and replicated request IDs (cluster version 10).
-    pub has_shared_request_ids: bool,
+    /// Whether all nodes support ladder attempts, replicated request IDs and deltas with a basis (cluster version 10).
+    pub supports_one_copy: bool,
     /// Its ancestors: ranges that have ended and had its keys.
     pub ancestors: Vec<RangeId>,
     /// The ranges that will take over its keys; empty unless it is about to end.

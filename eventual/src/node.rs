@@ -267,6 +267,7 @@ impl EventualNode {
         }
         if inner.options.repair {
             tasks.push(repair::start(&inner));
+            tasks.push(crate::anti_entropy::takeover::start(&inner));
         }
         drop(tasks);
         Ok(EventualNode { inner })
@@ -475,6 +476,7 @@ impl Inner {
         let replica = self.replica(range)?;
         let primary = placement.holders.is_primary(self.node);
         let has_left = !primary && placement.leaving.contains(&self.node);
+        self.request_takeover(&replica, &placement);
         let request = request
             .request
             .ok_or_else(|| EventualError::Peer("unknown request type".to_owned()))?;

@@ -4,6 +4,7 @@
 //!
 //! Not here: communication with other nodes (`coordinator`, `hinted_handoff`, `repair`).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -363,7 +364,14 @@ impl Replica {
         changes: &mut Vec<Change>,
     ) -> Option<Record> {
         let writes = deltas.iter().filter(|delta| !delta.is_no_op());
-        let dots = writes.map(|delta| delta.dot);
+        let bases = deltas.iter().filter_map(|delta| delta.basis.as_deref());
+        let carried = bases.flat_map(KeyState::live).map(|(dot, _)| *dot);
+        // A basis may contain earlier deltas of the same step.
+        let mut carried: BTreeSet<Dot> = carried.collect();
+        for delta in deltas {
+            carried.remove(&delta.dot);
+        }
+        let dots = writes.map(|delta| delta.dot).chain(carried);
         let new = state.visible.new_dots(&before.record, &state.clock, dots);
         let is_collected = is_planted(Bug::ReviveCollected) && !before.is_stored;
         let outcome = if is_planted(Bug::AcceptReplaced) || is_collected {

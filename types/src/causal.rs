@@ -17,6 +17,7 @@
 //! An actor implicitly belongs to the range whose clock contains it. Every encoding starts with a version
 //! byte, so actors of other ranges can be added later.
 
+mod basis;
 mod batch;
 mod clock;
 mod committed;
@@ -45,6 +46,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::ParseError;
 
+pub use basis::narrow_contexts;
 pub use batch::accept_all;
 pub use clock::Clock;
 pub use committed::{CommittedState, StoredValue, log_dot};

@@ -25,6 +25,7 @@ fn delta(dot: Dot, context: Dots, value: Option<&str>) -> Delta {
         timestamp: Timestamp(1_795_000_000_000_000 + dot.counter),
         expiry: None,
         author: Author::NONE,
+        basis: None,
     }
 }
 

@@ -6,6 +6,7 @@ pub(crate) mod repair;
 mod repair_history;
 pub(crate) mod replica_moves;
 pub(crate) mod retire_incarnations;
+pub(crate) mod takeover;
 
 use std::time::Duration;
 

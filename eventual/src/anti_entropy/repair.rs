@@ -51,6 +51,8 @@ const RESPONSE_MAX_BYTES: u64 = 4 << 20;
 const THROTTLE_BYTES: usize = 64 << 10;
 /// Timeout of one repair request.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which a pending request checks whether its peer is still reachable.
+const PEER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum wait for the local committed state to be durable as far as a peer's was.
 const LOG_TIMEOUT: Duration = Duration::from_secs(2);
 /// Polling interval during that wait.
@@ -372,10 +374,16 @@ impl RepairSession<'_> {
     async fn call(&mut self, request: Request) -> Result<Response, EventualError> {
         let request_bytes = request.encoded_len();
         let range = self.replica.range;
-        let response = self
-            .inner
-            .request(self.peer, range, request, STEP_TIMEOUT)
-            .await?;
+        let (inner, peer) = (self.inner, self.peer);
+        let mut pending = std::pin::pin!(inner.request(peer, range, request, STEP_TIMEOUT));
+        // A peer that has failed must not delay the comparisons with all others.
+        let response = loop {
+            match tokio::time::timeout(PEER_CHECK_INTERVAL, &mut pending).await {
+                Ok(response) => break response?,
+                Err(_) if inner.peers.reachable(peer) => {}
+                Err(_) => return Err(PeerFailure::NoResponse(peer).into()),
+            }
+        };
         let bytes = request_bytes + response.encoded_len();
         self.result.bytes += bytes as u64;
         self.unthrottled_bytes += bytes;

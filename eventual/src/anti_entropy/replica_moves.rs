@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_types::{NodeId, RangeId};
+use tokio::sync::Notify;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::anti_entropy::repair::{PeerState, Repairer};
@@ -20,6 +21,8 @@ use crate::replica::log_entry::Step;
 /// A node's in-memory state about ranges that arrive, leave or end.
 #[derive(Default)]
 pub(crate) struct MoveState {
+    /// Notified when a request needs a new primary that is not filled yet.
+    pub(super) demand: Arc<Notify>,
     /// See [`MoveState::is_dropping`].
     dropping: Mutex<BTreeSet<RangeId>>,
     /// By range, the peers with which a filling replica has compared all keys.

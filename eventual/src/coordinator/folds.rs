@@ -1,6 +1,6 @@
 //! Decides which of its own amounts a coordinator folds into an increment.
 //!
-//! A fold must be on the coordinator's disk before it is replicated, so it is put off while that disk is slow.
+//! A fold must be on the coordinator's disk before it is replicated, so it is deferred while that disk is slow.
 //! The amount of a ladder is not folded until the log knows its dot: the log may have added it to its own sum,
 //! and the fold would count it again.
 
@@ -32,7 +32,7 @@ impl Folds {
     }
 
     /// Whether an increment should leave all amounts of `actor` in place.
-    pub(super) fn is_put_off(&self, view: &KeyState, actor: Actor) -> bool {
+    pub(super) fn is_deferred(&self, view: &KeyState, actor: Actor) -> bool {
         self.is_disk_slow.load(Ordering::Relaxed)
             && view.live().filter(|(dot, _)| dot.actor == actor).count() < UNFOLDED_MAX
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_proto::internal::Store;
 use quorate_types::causal::{
     Actor, Context, Delta, Dot, Dots, KeyState, Limits, Part, PlannedDelta, Update, WriteContext,
-    WriteError, WriteSource, missing_concurrent_deltas, plan,
+    WriteError, WriteSource, missing_concurrent_deltas, narrow_contexts, plan,
 };
 use quorate_types::planted::{Bug, is_planted};
 
@@ -21,6 +21,11 @@ use crate::error::EventualError;
 use crate::node::Inner;
 use crate::replica::log_entry::Step;
 use crate::replica::{PendingFlush, Replica, SyncHandle, WriteMetadata};
+
+/// Largest key whose whole state is the basis of an update.
+const SMALL_KEY_MAX_BYTES: usize = 4 << 10;
+/// Largest basis of an update of several copies. Such a write has already read the key from other nodes.
+const BASIS_MAX_BYTES: usize = 64 << 10;
 
 /// One attempt of a write at its coordinator.
 pub(crate) struct LocalWriter<'a> {
@@ -128,13 +133,7 @@ impl LocalWriter<'_> {
                 .rungs
                 .iter()
                 .any(|rung| placement.overlaps_log(rung.copies));
-        let has_parts = placement.has_log
-            && self.is_primary
-            && matches!(
-                request.update,
-                Update::Add(_) | Update::Remove(_) | Update::Fields(_)
-            );
-        let committed = if has_parts || request.sent_at.is_some() && request.session.is_coarse {
+        let committed = if request.sent_at.is_some() && request.session.is_coarse {
             self.committed_key()?
         } else {
             KeyState::default()
@@ -156,9 +155,9 @@ impl LocalWriter<'_> {
             if !later.is_empty() && fallback != Some(Fallback::Primaries) {
                 fallback = Some(Fallback::Retry);
             }
-            let may_fold = has_amounts && !is_ladder && !inner.folds.is_put_off(&view, actor);
+            let may_fold = has_amounts && !is_ladder && !inner.folds.is_deferred(&view, actor);
             let mut planned = planned(request, placement, &view, &later, actor, last, may_fold)?;
-            let is_narrowed = has_parts && self.spare_other_parts(&mut planned, &view, &committed);
+            let is_self_contained = self.make_self_contained(&mut planned, &view)?;
             if let Some(hold) = hold {
                 let dots = (last + 1..)
                     .map(|counter| Dot::new(actor, counter))
@@ -174,7 +173,7 @@ impl LocalWriter<'_> {
             }
             removal = (request.update == Update::Delete)
                 .then(|| Removal::classify(placement.policy, &view, &planned, request.timestamp));
-            planned_from = (may_reach_log && placement.policy.is_typed() && !is_narrowed)
+            planned_from = (may_reach_log && placement.policy.is_typed() && !is_self_contained)
                 .then(|| view.into_owned());
             Ok(planned)
         };
@@ -286,49 +285,37 @@ impl LocalWriter<'_> {
         }
     }
 
-    /// Narrows the contexts of a set or map update that leaves tentative values in place. They list the values that
-    /// those have replaced, so a log that receives this update first would lack an element or field.
-    ///
-    /// Returns whether it did. The update must then have no prerequisites, which would remove nothing from the log.
-    fn spare_other_parts(
+    /// Narrows the contexts of a set or map update, and adds its basis. Returns whether the log can then apply it
+    /// without prerequisites.
+    fn make_self_contained(
         &self,
         planned: &mut [PlannedDelta],
         view: &KeyState,
-        committed: &KeyState,
-    ) -> bool {
-        let mut replaced = Dots::new();
-        for delta in &*planned {
-            replaced.union(&delta.context);
+    ) -> Result<bool, EventualError> {
+        let update = &self.request.update;
+        let has_parts = matches!(
+            update,
+            Update::Add(_) | Update::Remove(_) | Update::Fields(_)
+        );
+        if !(has_parts && self.placement.supports_one_copy && narrow_contexts(planned, view)) {
+            return Ok(false);
         }
-        let live = || view.live().map(|(dot, _)| *dot);
-        if replaced.is_empty()
-            || live().all(|dot| replaced.contains(dot) || committed.context().contains(dot))
-            || planned.iter().any(|delta| delta.folds)
-        {
-            return false;
-        }
-        let source = WriteSource {
-            seen: WriteContext::Coordinator,
-            actor: Actor::MERGE,
-            now: self.request.timestamp,
+        let basis = if matches!(update, Update::Add(_)) {
+            // A reader cannot tell an older addition of an element from the new one.
+            None
+        } else if view.live_bytes() <= SMALL_KEY_MAX_BYTES {
+            Some(view.clone())
+        } else if self.required_copies > 1 {
+            Some(view.beyond(&self.committed_key()?))
+                .filter(|it| it.live_bytes() <= BASIS_MAX_BYTES)
+        } else {
+            None
         };
-        // The same update of the committed state identifies the committed values of its own parts.
-        let Ok(in_log) = plan(
-            self.placement.policy,
-            &Limits::default(),
-            committed,
-            source,
-            &self.request.update,
-        ) else {
-            return false;
-        };
-        let live: Dots = live().collect();
-        for (delta, in_log) in planned.iter_mut().zip(in_log) {
-            let mut context = delta.context.intersection(&in_log.context);
-            context.union(&delta.context.intersection(&live));
-            delta.context = context;
+        let is_self_contained = basis.is_some() || planned.iter().all(|it| !it.folds);
+        if let Some(first) = planned.first_mut() {
+            first.basis = basis.map(Box::new);
         }
-        true
+        Ok(is_self_contained)
     }
 
     /// The values in `view` that the write must keep, because they may follow an earlier attempt of it.

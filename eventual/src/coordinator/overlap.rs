@@ -98,13 +98,18 @@ impl RangePlacement {
 impl Inner {
     /// How long one step may take. It leaves two thirds of the time until `deadline` to the later steps.
     pub(crate) fn step_timeout(&self, placement: &RangePlacement, deadline: Instant) -> Duration {
+        self.step_timeout_max(placement)
+            .min(deadline.saturating_duration_since(Instant::now()) / 3)
+    }
+
+    /// How long one step may take in a request with enough time.
+    pub(super) fn step_timeout_max(&self, placement: &RangePlacement) -> Duration {
         let distances = placement
             .holders
             .primaries
             .iter()
             .map(|node| self.peers.distance(*node));
-        let longest = STEP_TIMEOUT + 2 * distances.max().unwrap_or_default();
-        longest.min(deadline.saturating_duration_since(Instant::now()) / 3)
+        STEP_TIMEOUT + 2 * distances.max().unwrap_or_default()
     }
 
     /// Whether the range's log can be expected to respond. An election is waited for only if no primary has
@@ -167,7 +172,7 @@ impl Inner {
                         .await
                         .is_ok();
                 }
-                let deltas = [&applied.record.prerequisites[..], &applied.record.deltas].concat();
+                let deltas = applied.record.log_deltas();
                 self.propose(range, &Proposal::Tentative { key, deltas }, deadline)
                     .await
                     .is_ok()
@@ -211,6 +216,38 @@ impl EventualNode {
         request: &WriteRequest,
         placement: &RangePlacement,
         rungs: &mut Vec<FeasibleRung>,
+    ) -> Result<CollectedState, EventualError> {
+        let (inner, range, started) = (&self.inner, request.range, Instant::now());
+        let required = rungs.iter().map(|rung| rung.required).max().unwrap_or(1);
+        let mut collected = self.read_primaries(request, placement, rungs).await?;
+        while required > 1
+            && !collected.has_primaries(required)
+            && inner
+                .await_takeover(range, started, request.first_deadline())
+                .await
+        {
+            collected = self
+                .read_primaries(request, &*inner.placement(range)?, rungs)
+                .await?;
+        }
+        let responded = collected.primaries.unwrap_or_default();
+        rungs.retain(|rung| !rung.strict || rung.required <= responded.max(1));
+        if rungs.is_empty() && request.strong.is_empty() {
+            return Err(EventualError::TooFewResponses {
+                range,
+                required,
+                responded,
+            });
+        }
+        Ok(collected)
+    }
+
+    /// One attempt of [`EventualNode::collect_state`].
+    async fn read_primaries(
+        &self,
+        request: &WriteRequest,
+        placement: &RangePlacement,
+        rungs: &[FeasibleRung],
     ) -> Result<CollectedState, EventualError> {
         let (inner, now) = (&self.inner, Instant::now());
         let largest = rungs
@@ -259,14 +296,6 @@ impl EventualNode {
         // This node has no replica, and does not know yet that the range has ended.
         if reading.refusals >= placement.holders.primaries.len() && !request.strong.is_empty() {
             return Err(EventualError::NoRange(request.range));
-        }
-        rungs.retain(|rung| !rung.strict || rung.required <= responded.max(1));
-        if rungs.is_empty() && request.strong.is_empty() {
-            return Err(EventualError::TooFewResponses {
-                range: request.range,
-                required,
-                responded,
-            });
         }
         Ok(CollectedState {
             state: reading.joined().unwrap_or_default(),

@@ -90,8 +90,32 @@ impl EventualNode {
     /// # Errors
     /// [`EventualError`]; a read changes nothing.
     pub async fn read(&self, request: ReadRequest) -> Result<ReadResult, EventualError> {
+        let started = Instant::now();
+        loop {
+            let result = self.read_once(&request).await;
+            let lacks_primaries = match &result {
+                Ok(read) => read.fallback == Some(Fallback::Primaries),
+                Err(error) => matches!(
+                    error,
+                    EventualError::Unreachable { .. } | EventualError::TooFewResponses { .. }
+                ),
+            };
+            let may_wait =
+                lacks_primaries && !matches!(request.copies, Copies::One | Copies::Local);
+            if !(may_wait
+                && self
+                    .inner
+                    .await_takeover(request.range, started, request.deadline)
+                    .await)
+            {
+                return result;
+            }
+        }
+    }
+
+    async fn read_once(&self, request: &ReadRequest) -> Result<ReadResult, EventualError> {
         let inner = &self.inner;
-        let mut reading = ReadOperation::begin(inner, &request)?;
+        let mut reading = ReadOperation::begin(inner, request)?;
         let placement = reading.placement.clone();
         let copies = placement.holders.required_copies(request.copies)?;
         if reading.reachable() < copies {
@@ -116,7 +140,7 @@ impl EventualNode {
                 responded: reading.counted(),
             });
         }
-        let missing = reading.catch_up(&request).await?;
+        let missing = reading.catch_up(request).await?;
         let done = reading.join()?;
         // A stand-in that responded in place of a primary does not receive other writes.
         let primaries = done.tally.primaries.len().min(copies);

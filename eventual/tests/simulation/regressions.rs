@@ -48,6 +48,7 @@ fn delta(counter: u64, value: Option<&'static str>) -> Bytes {
         timestamp: Timestamp(1),
         expiry: None,
         author: Author::NONE,
+        basis: None,
     };
     delta.encode()
 }

@@ -102,7 +102,7 @@ impl Placements for Catalog {
             leaving: Vec::new(),
             policy,
             expires_whole_counters: policy.has_counters(),
-            has_shared_request_ids: true,
+            supports_one_copy: true,
             has_log: false,
             absorbs_above_gaps: false,
             ancestors: Vec::new(),

@@ -543,7 +543,7 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
                 leaving: range.moves.leaving.iter().copied().map(NodeId).collect(),
                 policy: keyspace.options.conflict,
                 expires_whole_counters: catalog.expires_whole_counters(keyspace.options.conflict),
-                has_shared_request_ids: catalog.cluster_version() >= ONE_COPY_VERSION,
+                supports_one_copy: catalog.cluster_version() >= ONE_COPY_VERSION,
                 has_log: keyspace.options.mode == Mode::Mixed,
                 absorbs_above_gaps: catalog.cluster_version() >= ONE_COPY_VERSION,
                 ancestors: range.lineage.ancestors.clone(),

@@ -582,6 +582,7 @@ mod tests {
             timestamp: quorate_types::Timestamp(1),
             expiry: None,
             author: Author::NONE,
+            basis: None,
         };
         let store = wire::Store {
             key: encoded("key-2"),

@@ -482,6 +482,7 @@ fn assigned_deltas(change: &v1::LinkChange, replaces: &Dots, now: Timestamp) -> 
             timestamp: Timestamp(value.timestamp),
             expiry: (value.expiry > 0).then_some(Timestamp(value.expiry)),
             author: Author::NONE,
+            basis: None,
         })
     });
     let cancels = change
@@ -496,6 +497,7 @@ fn assigned_deltas(change: &v1::LinkChange, replaces: &Dots, now: Timestamp) -> 
             timestamp: now,
             expiry: None,
             author: Author::NONE,
+            basis: None,
         });
     let mut deltas = Vec::from_iter(adds.chain(cancels));
     if let Some(first) = deltas.first_mut() {

@@ -6,7 +6,7 @@ use std::collections::btree_map::Entry;
 
 use super::join::add_context;
 use super::record::{KeyState, LiveValues, Record, Value};
-use super::{Clock, Delta, Dot, Dots, JoinOutcome, accept};
+use super::{Clock, Delta, Dot, Dots, JoinOutcome, accept, join_key};
 use crate::ids::Author;
 
 /// Live values that are changed in place.
@@ -68,6 +68,23 @@ pub(super) fn accept_with_author(
     let (mut live, mut beyond) = (LiveMap::from_live(&record.live), record.beyond.clone());
     let (mut author, mut clock_grew) = (None, false);
     for delta in deltas {
+        if let Some(basis) = &delta.basis {
+            let before = Record {
+                live: live.finish(),
+                beyond,
+            };
+            let joined = join_key(clock, &before, basis);
+            clock_grew |= joined.clock_grew;
+            if joined
+                .record
+                .as_ref()
+                .is_some_and(|it| it.live != before.live)
+            {
+                author = Some(delta.author);
+            }
+            let after = joined.record.unwrap_or(before);
+            (live, beyond) = (LiveMap::from_live(&after.live), after.beyond);
+        }
         let is_known = clock.covers(delta.dot) || beyond.contains(delta.dot);
         if live.apply(delta, is_known) {
             author = Some(delta.author);
@@ -88,6 +105,9 @@ impl KeyState {
     /// Has the same effect as [`KeyState::join`] with the state of each delta in turn, provided
     /// that no delta's context holds its own dot.
     pub fn join_deltas(&mut self, deltas: &[Delta]) {
+        for basis in deltas.iter().filter_map(|it| it.basis.as_deref()) {
+            self.join(basis);
+        }
         let mut live = LiveMap::from_live(&self.live);
         for delta in deltas {
             live.apply(delta, self.context.contains(delta.dot));

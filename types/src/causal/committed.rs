@@ -271,15 +271,7 @@ impl CommittedState {
         view: &KeyState,
         next_base: &Clock,
     ) -> Option<Vec<(Dot, Value)>> {
-        let values = view.live().map(|(dot, value)| {
-            let timestamp = value.timestamp.min(Timestamp(at.0));
-            let value = Value {
-                timestamp,
-                ..value.clone()
-            };
-            (*dot, value)
-        });
-        let view = KeyState::new(values, cap_context(view.context(), at));
+        let view = cap_state(view, at);
         self.apply_join(at, key, live, |clock, record| {
             let mut outcome = join_key(clock, record, &view);
             // Only if none remain: partly settled dots could be encoded differently than by `join`.
@@ -390,12 +382,27 @@ impl CommittedState {
     }
 }
 
+/// Caps a state's context and timestamps at the entry at `at`.
+fn cap_state(view: &KeyState, at: LogPosition) -> KeyState {
+    let values = view.live().map(|(dot, value)| {
+        let timestamp = value.timestamp.min(Timestamp(at.0));
+        let value = Value {
+            timestamp,
+            ..value.clone()
+        };
+        (*dot, value)
+    });
+    KeyState::new(values, cap_context(view.context(), at))
+}
+
 /// Caps a delta's context and timestamp at the entry at `at`.
 fn cap_delta(delta: &Delta, at: LogPosition) -> Delta {
     Delta {
         context: cap_context(&delta.context, at),
         timestamp: delta.timestamp.min(Timestamp(at.0)),
-        ..delta.clone()
+        basis: delta.basis.as_ref().map(|it| Box::new(cap_state(it, at))),
+        value: delta.value.clone(),
+        ..*delta
     }
 }
 

@@ -11,6 +11,8 @@ use crate::ids::Author;
 use crate::time::Timestamp;
 
 const VERSION: u8 = 1;
+/// The version of a delta with a basis. Written from cluster version 10 on.
+const BASIS_VERSION: u8 = 2;
 
 /// A write of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +29,8 @@ pub struct Delta {
     pub expiry: Option<Timestamp>,
     /// The user who wrote it.
     pub author: Author,
+    /// The state from which an update of a set or map was planned. A replica joins it before it applies the delta.
+    pub basis: Option<Box<KeyState>>,
 }
 
 impl Delta {
@@ -39,6 +43,7 @@ impl Delta {
             timestamp: Timestamp(0),
             expiry: None,
             author: Author::NONE,
+            basis: None,
         }
     }
 
@@ -61,14 +66,27 @@ impl Delta {
     pub fn state(&self) -> KeyState {
         let mut context = self.context.clone();
         context.insert(self.dot);
-        KeyState::new(self.live_value().map(|value| (self.dot, value)), context)
+        let mut state = KeyState::new(self.live_value().map(|value| (self.dot, value)), context);
+        if let Some(basis) = &self.basis {
+            state.join(basis);
+        }
+        state
     }
 
     /// Encodes the delta: version byte, dot, context. A delete continues with byte 0 and the timestamp (byte
-    /// 2 if an author follows). A value continues with byte 1 and the value as a record encodes it.
+    /// 2 if an author follows). A value continues with byte 1 and the value as a record encodes it. Version 2 has
+    /// the encoded basis, with its length, before the dot.
     pub fn encode(&self) -> Bytes {
         let payload = self.value.as_ref().map_or(0, Bytes::len);
-        let mut writer = Writer::with_capacity(VERSION, 2 * LIVE_OVERHEAD_BYTES + payload);
+        let version = if self.basis.is_some() {
+            BASIS_VERSION
+        } else {
+            VERSION
+        };
+        let mut writer = Writer::with_capacity(version, 2 * LIVE_OVERHEAD_BYTES + payload);
+        if let Some(basis) = &self.basis {
+            writer.bytes(&basis.encode());
+        }
         writer.dot(self.dot);
         self.context.encode(&mut writer);
         match self.live_value() {
@@ -91,7 +109,12 @@ impl Delta {
     ///
     /// [`DecodeError`] for any other input.
     pub fn decode(input: &Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::versioned(input, "delta", VERSION)?;
+        let (mut reader, what) = (Reader::new(input), "delta");
+        let basis = match reader.byte(what)? {
+            VERSION => None,
+            BASIS_VERSION => Some(Box::new(KeyState::decode(&reader.bytes("basis")?)?)),
+            found => return Err(DecodeError::Version { what, found }),
+        };
         let dot = reader.dot()?;
         let context = Dots::decode(&mut reader)?;
         let delta = match reader.byte("delta")? {
@@ -102,6 +125,7 @@ impl Delta {
                 timestamp: Timestamp(reader.number("timestamp")?),
                 expiry: None,
                 author: reader.author(kind == 2)?,
+                basis,
             },
             1 => {
                 let value = Value::decode(&mut reader)?;
@@ -112,6 +136,7 @@ impl Delta {
                     timestamp: value.timestamp,
                     expiry: value.expiry,
                     author: value.author,
+                    basis,
                 }
             }
             _ => return Err(DecodeError::Number("kind of delta")),

@@ -4,6 +4,7 @@
 //! function updates the clock in place and returns the new record. The caller must store both atomically and
 //! notify [`super::UnsettledKeys`]. Not here: how repair compares two replicas, and which keys it sends.
 
+use super::batch::accept_with_author;
 use super::record::{KeyState, LiveValues, Record};
 use super::{Actor, Clock, Delta, Dots};
 use crate::time::Timestamp;
@@ -29,6 +30,9 @@ impl JoinOutcome {
 ///
 /// Adds the value unless its dot is already known. The dots in the delta's context become known and dead.
 pub fn accept(clock: &mut Clock, record: &Record, delta: &Delta) -> JoinOutcome {
+    if delta.basis.is_some() {
+        return accept_with_author(clock, record, std::slice::from_ref(delta)).0;
+    }
     let known = record.knows(clock, delta.dot);
     let mut live: LiveValues = record
         .live()

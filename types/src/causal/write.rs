@@ -30,7 +30,7 @@ use crate::time::Timestamp;
 const CONTEXT_HOLES_MAX: usize = 64;
 /// Maximum number of deltas per write that carry the full context. The others list only the dots that they
 /// replace.
-const FULL_CONTEXTS_MAX: usize = 64;
+pub(super) const FULL_CONTEXTS_MAX: usize = 64;
 /// Most deltas of one write, deletes of fields included.
 const DELTAS_MAX: usize = 65_536;
 
@@ -159,6 +159,8 @@ pub struct PlannedDelta {
     pub folds: bool,
     /// For an increment of an existing counter: overrides the timestamp and expiry of the write.
     pub inherited: Option<Lifetime>,
+    /// See [`Delta::basis`].
+    pub basis: Option<Box<KeyState>>,
 }
 
 impl PlannedDelta {
@@ -173,6 +175,7 @@ impl PlannedDelta {
             value: self.value,
             timestamp,
             author: Author::NONE,
+            basis: self.basis,
         }
     }
 }
@@ -335,6 +338,7 @@ pub fn missing_concurrent_deltas(
         timestamp: value.timestamp,
         expiry: value.expiry,
         author: value.author,
+        basis: None,
     });
     deltas.collect()
 }
@@ -552,6 +556,7 @@ impl Plan<'_> {
             value,
             folds: false,
             inherited: None,
+            basis: None,
         });
         Ok(())
     }
@@ -609,7 +614,7 @@ impl Plan<'_> {
 }
 
 /// The size that a value counts towards [`Limits::values_max_bytes`].
-fn stored_bytes(payload: &Bytes) -> usize {
+pub(super) fn stored_bytes(payload: &Bytes) -> usize {
     payload.len() + LIVE_OVERHEAD_BYTES
 }
 

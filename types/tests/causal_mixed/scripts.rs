@@ -39,6 +39,7 @@ fn write(dot: Dot, value: Option<u64>, seen: &[Dot]) -> Message {
             timestamp: Timestamp(1),
             expiry: None,
             author: Author::NONE,
+            basis: None,
         },
     }
 }

@@ -58,6 +58,7 @@ impl Range {
             timestamp: Timestamp(self.at),
             expiry: None,
             author: Author::NONE,
+            basis: None,
         };
         let message = Message {
             key,

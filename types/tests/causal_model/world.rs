@@ -299,6 +299,7 @@ impl Simulation {
                 timestamp: Timestamp(step),
                 expiry: None,
                 author: Author::NONE,
+                basis: None,
             },
         }
     }

@@ -28,6 +28,11 @@ fn random_deltas(random: &mut Random) -> Vec<Delta> {
         if random.below(4) == 0 {
             context.union(&Dots::up_to(dot.actor, dot.counter - 1));
         }
+        let basis = (random.below(6) == 0).then(|| {
+            let mut state = KeyState::default();
+            state.join_deltas(&random_deltas(random));
+            Box::new(state)
+        });
         deltas.push(Delta {
             dot,
             context,
@@ -35,6 +40,7 @@ fn random_deltas(random: &mut Random) -> Vec<Delta> {
             timestamp: Timestamp(dot.counter),
             expiry: None,
             author: Author(u32::try_from(dot.counter).expect("a small number")),
+            basis: basis.filter(|it| !it.context().contains(dot)),
         });
     }
     deltas

@@ -51,6 +51,7 @@ fn store_of(payloads: impl IntoIterator<Item = Bytes>) -> RangeStore {
             timestamp: Timestamp(counter),
             expiry: None,
             author: Author::NONE,
+            basis: None,
         };
         let _ = store.accept(&KEY, &delta);
     }

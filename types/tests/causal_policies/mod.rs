@@ -302,6 +302,7 @@ fn expired_winner_is_hidden_before_and_after_removal() {
         timestamp: Timestamp(timestamp),
         expiry,
         author: Author::NONE,
+        basis: None,
     };
     let _ = store.accept(&KEY, &put(1, 10, None, b"stays"));
     let _ = store.accept(&KEY, &put(2, 20, Some(Timestamp(100)), b"expires"));

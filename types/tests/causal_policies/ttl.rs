@@ -115,6 +115,7 @@ fn amounts_of_an_earlier_release_expire_together() {
             timestamp: Timestamp(now),
             expiry: Some(Timestamp(now + TTL_MICROSECONDS)),
             author: Author::NONE,
+            basis: None,
         };
         deliver(&mut a, &[delta]);
     }

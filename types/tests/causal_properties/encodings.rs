@@ -91,6 +91,8 @@ fn deltas_round_trip() {
         for (_, mut delta) in deltas(random) {
             delta.context = wide_dots(random);
             check_encoding(random, &delta, Delta::encode, Delta::decode);
+            delta.basis = Some(Box::new(delta.state()));
+            check_encoding(random, &delta, Delta::encode, Delta::decode);
         }
     });
 }

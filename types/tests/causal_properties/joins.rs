@@ -42,6 +42,7 @@ pub fn deltas(random: &mut Random) -> Vec<(Bytes, Delta)> {
             value,
             timestamp: Timestamp(random.below(5) as u64),
             author: Author::NONE,
+            basis: None,
         };
         all.push((Bytes::from_static(KEYS[random.below(KEYS.len())]), delta));
     }

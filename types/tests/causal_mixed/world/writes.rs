@@ -210,6 +210,7 @@ impl Simulation {
             timestamp: kind.timestamp_of(value.unwrap_or(self.step)),
             expiry: value.and_then(|value| kind.expiry_of(value)),
             author: Author::NONE,
+            basis: None,
         };
         Message {
             key,

@@ -121,6 +121,7 @@ fn encodings_are_canonical() {
         timestamp: Timestamp(1 << 50),
         expiry: Some(Timestamp(1 << 51)),
         author: Author(300),
+        basis: None,
     };
     let delete = Delta {
         value: None,

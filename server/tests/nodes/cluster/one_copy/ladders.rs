@@ -167,3 +167,23 @@ fn a_slow_disk_delays_only_the_first_increment() {
         assert_eq!(keyspace.settled("k").await, ["8"]);
     });
 }
+
+#[test]
+fn a_quorum_rung_waits_for_a_log_that_was_too_slow_for_the_first_rung() {
+    with_cluster(18, |world| async move {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        keyspace.delay_to(keyspace.leader, 60);
+        let ladder = "linearizable@40 > eventual:quorum";
+        let written = keyspace
+            .write(keyspace.followers[0], "k", put("v"), ladder)
+            .await;
+        assert!(
+            !written.is_linearizable() && !written.receipt.tentative,
+            "{written:?}"
+        );
+        assert_eq!(
+            keyspace.read(keyspace.leader, "k", LINEARIZABLE).await,
+            ["v"]
+        );
+    });
+}

@@ -1,7 +1,9 @@
 //! Overlapping levels behave like one copy, `linearizable` receipts are true, and retries undo nothing.
 
 mod ladders;
+mod moves;
 mod pairs;
+mod parts;
 mod retries;
 
 use std::time::Duration;
