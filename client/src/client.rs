@@ -2,6 +2,7 @@
 //!
 //! Operations are in `reads`, `writes`, `scans` and `admin`; the retry loop is in `attempts`.
 
+use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use quorate_proto::v1;
 use quorate_types::{ClientId, NodeId, RangeId, Revision, validate_keyspace_name};
 
 use crate::admin::Admin;
-use crate::auth_channel::{Bearer, InProcess, Transport};
+use crate::auth_channel::{InProcess, Transport};
+use crate::bearer::Bearer;
 use crate::endpoints::Endpoints;
 use crate::environment;
 use crate::error::ClientError;
@@ -127,10 +129,24 @@ impl Client {
     ///
     /// [`ClientError::Invalid`]: the token is malformed.
     pub fn with_access_token(&self, token: &str) -> Result<Self, ClientError> {
+        Ok(self.with_bearer(&Bearer::new(token)?))
+    }
+
+    /// Like [`with_access_token`](Self::with_access_token), with the token in a file. Requests use a new token
+    /// within a second of the file's replacement.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Invalid`]: the file cannot be read, or the token is malformed.
+    pub fn with_access_token_file(&self, path: impl AsRef<Path>) -> Result<Self, ClientError> {
+        Ok(self.with_bearer(&Bearer::from_file(path.as_ref())?))
+    }
+
+    fn with_bearer(&self, bearer: &Bearer) -> Self {
         let shared = &self.shared;
-        Ok(Self {
+        Self {
             shared: Arc::new(Shared {
-                endpoints: shared.endpoints.with_bearer(&Bearer::new(token)?),
+                endpoints: shared.endpoints.with_bearer(bearer),
                 routes: Routes::default(),
                 timeout: shared.timeout,
                 attempt_timeout: shared.attempt_timeout,
@@ -139,8 +155,7 @@ impl Client {
             identity: Arc::new(self.identity.fork()),
             observer: self.observer.clone(),
             keyspace: self.keyspace.clone(),
-            streams: None,
-        })
+            streams: None, }
     }
 
     /// Returns a clone of this client that uses another keyspace.

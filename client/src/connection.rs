@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+pub use crate::bearer::TOKEN_FILE_MAX_BYTES;
 use crate::{Client, ClientError, ClientOptions, TlsOptions};
 
 /// An access token or login token. `Debug` omits it, to keep it out of logs.

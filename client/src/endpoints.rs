@@ -18,7 +18,8 @@ use quorate_types::{FieldError, NodeId};
 use tokio::time::Instant;
 use tonic::transport::Endpoint as Dialer;
 
-use crate::auth_channel::{AuthChannel, Bearer, Transport};
+use crate::auth_channel::{AuthChannel, Transport};
+use crate::bearer::Bearer;
 use crate::environment;
 use crate::limits::{
     CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, ENDPOINT_REST, KEEP_ALIVE, STREAM_WINDOW_BYTES,

@@ -246,6 +246,7 @@ mod attempts;
 mod auth_channel;
 mod backup;
 mod batch_retry;
+mod bearer;
 pub mod cached;
 mod client;
 pub mod config;

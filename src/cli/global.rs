@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::FalseyValueParser;
-use quorate_client::connection::{AccessToken, Connection};
+use quorate_client::connection::{AccessToken, Connection, TOKEN_FILE_MAX_BYTES};
 use quorate_client::{Client, ClientOptions, TlsOptions};
 use quorate_server::address::HostPort;
 use quorate_tls::{CertificateOwner, Credentials};
@@ -24,8 +24,6 @@ pub(super) const ENDPOINT_DEFAULT: &str = "127.0.0.1:7450";
 const CERTS_DIR_DEFAULT: &str = ".quorate/certs";
 /// Environment variable with the access token, used unless `--access-token-file` is given.
 const TOKEN_VARIABLE: &str = "QUORATE_ACCESS_TOKEN";
-/// Maximum size of a token file: enough for a JWT of 8 KiB in UTF-16.
-const TOKEN_FILE_MAX_BYTES: u64 = 17 << 10;
 
 /// Flags that every command takes.
 #[derive(Args, Debug)]
@@ -54,7 +52,7 @@ pub(super) struct GlobalArgs {
     /// User whose certificate to use, if the directory contains several
     #[arg(long, global = true, env = "QUORATE_USER", value_name = "USER")]
     user: Option<String>,
-    /// Authenticate with the access token in this file [env: QUORATE_ACCESS_TOKEN: the token]
+    /// Authenticate with the access token in this file, which may be replaced at any time [env: QUORATE_ACCESS_TOKEN: the token]
     #[arg(long, global = true, value_name = "FILE")]
     access_token_file: Option<PathBuf>,
     /// Keyspace to operate on
@@ -280,8 +278,12 @@ impl GlobalArgs {
 
     /// Creates a client and an output. The client connects on its first request.
     pub(super) fn session(&self) -> Result<Session, CliError> {
-        Ok(Session {
-            client: self.connection()?.client()?,
+        let mut client = self.connection()?.client()?;
+        // A pipe cannot be read again.
+        if let Some(path) = self.access_token_file.as_ref().filter(|path| path.is_file()) {
+            client = client.with_access_token_file(path)?;
+        }
+        Ok(Session { client,
             output: self.output(),
         })
     }
