@@ -75,7 +75,7 @@ pub enum Test {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Condition {
-    /// The attribute's name. `targeting_key` refers to the targeting key.
+    /// The attribute's name. `targeting_key` and `targetingKey` refer to the targeting key.
     pub attribute: String,
     /// The comparison to apply.
     #[serde(default)]

@@ -13,6 +13,8 @@ use super::definition::{Condition, Flag, FlagType, Rule, Test};
 
 /// The name under which conditions see the targeting key.
 const TARGETING_KEY: &str = "targeting_key";
+/// Its name in OpenFeature.
+const TARGETING_KEY_ALIAS: &str = "targetingKey";
 
 /// The subject that a flag is evaluated for, such as a user.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -40,11 +42,12 @@ impl EvaluationContext {
     }
 
     fn attribute(&self, name: &str) -> Option<Value> {
-        match (self.attributes.get(name), &self.targeting_key) {
-            (Some(value), _) => Some(value.clone()),
-            (None, Some(key)) if name == TARGETING_KEY => Some(key.as_str().into()),
-            (None, _) => None,
+        let get = |name: &str| self.attributes.get(name).cloned();
+        if name != TARGETING_KEY && name != TARGETING_KEY_ALIAS {
+            return get(name);
         }
+        get(name).or_else(|| self.targeting_key.as_deref().map(Value::from))
+            .or_else(|| get(TARGETING_KEY)).or_else(|| get(TARGETING_KEY_ALIAS))
     }
 }
 
@@ -417,6 +420,9 @@ mod tests {
             "- TARGETING_KEY_MISSING",
         );
         check(rules, EvaluationContext::of("x"), "a SPLIT");
+        let alias = r#"[{"if":[{"attribute":"targetingKey","values":["x"]}],"split":{"a":1},"by":"targetingKey"}]"#;
+        check(alias, EvaluationContext::of("x"), "a SPLIT");
+        check(rules, EvaluationContext::default().with("targetingKey", "x"), "a SPLIT");
         let by = r#"[{"split":{"a":1},"by":"team"}]"#;
         check(by, EvaluationContext::of("x"), "- INVALID_CONTEXT");
         check(by, EvaluationContext::default().with("team", 7), "a SPLIT");
