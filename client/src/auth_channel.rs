@@ -56,4 +56,3 @@ impl Service<Request<Body>> for AuthChannel {
         }
     }
 }
-

@@ -40,7 +40,11 @@ impl Bearer {
     pub(crate) fn from_file(path: &Path) -> Result<Bearer, FieldError> {
         let header = read(path)?;
         Ok(match std::path::absolute(path) {
-            Ok(path) if path.is_file() => Bearer::File(Arc::new(Mutex::new(TokenFile { path, header, read_at: Instant::now() }))),
+            Ok(path) if path.is_file() => Bearer::File(Arc::new(Mutex::new(TokenFile {
+                path,
+                header,
+                read_at: Instant::now(),
+            }))),
             Ok(_) | Err(_) => Bearer::Fixed(header),
         })
     }
@@ -62,7 +66,12 @@ impl Bearer {
 }
 
 fn read(path: &Path) -> Result<HeaderValue, FieldError> {
-    let invalid = |problem: String| FieldError::new("access_token_file", format!("{}: {problem}", path.display()));
+    let invalid = |problem: String| {
+        FieldError::new(
+            "access_token_file",
+            format!("{}: {problem}", path.display()),
+        )
+    };
     let mut bytes = Vec::new();
     File::open(path)
         .and_then(|file| file.take(TOKEN_FILE_MAX_BYTES + 1).read_to_end(&mut bytes))
@@ -75,18 +84,18 @@ fn read(path: &Path) -> Result<HeaderValue, FieldError> {
 
 /// Builds the header. Ignores a byte-order mark and surrounding white space.
 fn parse(token: &str) -> Result<HeaderValue, FieldError> {
-let invalid = || {
-            let problem = "must be one line of letters, digits and underscores, as printed by `quorate token create`";
-            FieldError::new("access_token", problem)
-        };
-        let token = token.trim_start_matches('\u{feff}').trim();
-        if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(invalid());
-        }
-        let mut value: HeaderValue = format!("Bearer {token}").parse().map_err(|_| invalid())?;
-        // Keeps the token out of logs.
-        value.set_sensitive(true);
-         Ok(value)
+    let invalid = || {
+        let problem = "must be one line of letters, digits and underscores, as printed by `quorate token create`";
+        FieldError::new("access_token", problem)
+    };
+    let token = token.trim_start_matches('\u{feff}').trim();
+    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(invalid());
+    }
+    let mut value: HeaderValue = format!("Bearer {token}").parse().map_err(|_| invalid())?;
+    // Keeps the token out of logs.
+    value.set_sensitive(true);
+    Ok(value)
 }
 
 #[cfg(test)]
@@ -99,7 +108,10 @@ mod tests {
     fn token_must_be_one_line_and_is_redacted() {
         let bearer = Bearer::new("qt_1_secret").unwrap();
         assert!(!format!("{bearer:?}").contains("secret"));
-        assert_eq!(Bearer::new("\u{feff}qt_1_secret\r\n").unwrap().header(), bearer.header());
+        assert_eq!(
+            Bearer::new("\u{feff}qt_1_secret\r\n").unwrap().header(),
+            bearer.header()
+        );
         for invalid_token in ["", "two\nlines"] {
             assert!(Bearer::new(invalid_token).is_err(), "{invalid_token}");
         }

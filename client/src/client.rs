@@ -155,7 +155,8 @@ impl Client {
             identity: Arc::new(self.identity.fork()),
             observer: self.observer.clone(),
             keyspace: self.keyspace.clone(),
-            streams: None, }
+            streams: None,
+        }
     }
 
     /// Returns a clone of this client that uses another keyspace.

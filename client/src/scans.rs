@@ -33,6 +33,16 @@ impl Client {
         options: ScanOptions,
         others: Vec<v1::KeyspaceInterval>,
     ) -> Result<ScanPage, ClientError> {
+        self.scan_response(options, others)
+            .await
+            .map(ScanPage::from)
+    }
+
+    pub(crate) async fn scan_response(
+        &self,
+        options: ScanOptions,
+        others: Vec<v1::KeyspaceInterval>,
+    ) -> Result<v1::ScanResponse, ClientError> {
         let request = Request::Scan(v1::ScanRequest {
             keyspace: self.keyspace.to_string(),
             prefix: options.prefix,
@@ -51,7 +61,7 @@ impl Client {
             .run(request, CallOptions::read(options.read.timeout))
             .await?
         {
-            Response::Scan(response) => Ok(response.into()),
+            Response::Scan(response) => Ok(response),
             _ => Err(ClientError::malformed("a scan response")),
         }
     }

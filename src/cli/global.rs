@@ -280,10 +280,15 @@ impl GlobalArgs {
     pub(super) fn session(&self) -> Result<Session, CliError> {
         let mut client = self.connection()?.client()?;
         // A pipe cannot be read again.
-        if let Some(path) = self.access_token_file.as_ref().filter(|path| path.is_file()) {
+        if let Some(path) = self
+            .access_token_file
+            .as_ref()
+            .filter(|path| path.is_file())
+        {
             client = client.with_access_token_file(path)?;
         }
-        Ok(Session { client,
+        Ok(Session {
+            client,
             output: self.output(),
         })
     }

@@ -11,6 +11,6 @@ mod variables;
 pub use document::{BundleError, flatten, nest};
 pub use quorate_documents::{LineChange, line_changes};
 pub use source::{Bundle, SourceError, read_bundle};
-pub use template::{TemplateError, render};
+pub use template::{Rendering, TemplateError, render};
 pub use unsafe_variables::is_unsafe_variable;
 pub use variables::{VariableError, variables};

@@ -2,13 +2,15 @@
 //!
 //! Rendering is pure. A missing value is an error, never an empty string.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use minijinja::syntax::SyntaxConfig;
+use minijinja::value::{Kwargs, StringInput, ValueKind};
 use minijinja::{
-    Environment, Error, ErrorKind, UndefinedBehavior, Value, context, escape_formatter,
+    Environment, Error, ErrorKind, State, UndefinedBehavior, Value, context, escape_formatter,
+    filters,
 };
 use parking_lot::Mutex;
 use quorate_documents::{Form, Kind, Node, parse};
@@ -16,6 +18,8 @@ use thiserror::Error;
 
 /// Instruction budget of a template, which bounds nested loops.
 const FUEL: u64 = 100_000_000;
+/// Maximum nesting of the lists and maps that are printed as JSON.
+const DEPTH_MAX: usize = 128;
 
 /// An error rendering a template.
 #[derive(Debug, Error)]
@@ -24,6 +28,17 @@ pub struct TemplateError {
     name: String,
     line: usize,
     describe_error: String,
+}
+
+/// The output of a template, and the keys that it depends on.
+#[derive(Debug, Default)]
+pub struct Rendering {
+    /// The output.
+    pub text: String,
+    /// The arguments of `get`.
+    pub keys: BTreeSet<String>,
+    /// The arguments of `keys`.
+    pub prefixes: BTreeSet<String>,
 }
 
 /// Renders a template. It can use `get(key)`, `get(key, default)`, the filter `fromjson`, and `keys(prefix)`,
@@ -38,7 +53,7 @@ pub fn render(
     template: &str,
     scope: &Bytes,
     values: BTreeMap<Bytes, Bytes>,
-) -> Result<String, TemplateError> {
+) -> Result<Rendering, TemplateError> {
     let mut environment = Environment::new();
     let mut syntax = SyntaxConfig::builder();
     // A trailing newline is part of the file.
@@ -50,8 +65,11 @@ pub fn render(
     let values = Arc::new(values);
     let (get_scope, keys_scope) = (scope.clone(), scope.clone());
     let get_values = Arc::clone(&values);
+    let used = Arc::new(Mutex::new(Rendering::default()));
+    let (get_used, keys_used) = (Arc::clone(&used), Arc::clone(&used));
     environment.add_function("get", move |key: String, default: Option<Value>| {
         check_scope(&get_scope, &key)?;
+        get_used.lock().keys.insert(key.clone());
         get(&get_values, &key, default)
     });
     environment.add_function("keys", move |prefix: String| {
@@ -59,6 +77,7 @@ pub fn render(
         if !keys_scope.starts_with(prefix.as_bytes()) {
             check_scope(&keys_scope, &prefix)?;
         }
+        keys_used.lock().prefixes.insert(prefix.clone());
         keys(&values, &prefix)
     });
     let spellings = Arc::new(FloatSpellings::default());
@@ -66,17 +85,78 @@ pub fn render(
     environment.add_filter("fromjson", move |text: String| {
         from_json(&text, &filter_spellings)
     });
-    environment.set_formatter(move |out, state, value| match spellings.text(value) {
-        Some(text) => out.write_str(&text).map_err(Error::from),
-        None => escape_formatter(out, state, value),
+    let string_spellings = Arc::clone(&spellings);
+    environment.add_filter("string", move |state: &State, value: &Value| {
+        filters::string(state, &printable(value, &string_spellings))
     });
-    environment
+    let join_spellings = Arc::clone(&spellings);
+    environment.add_filter(
+        "join",
+        move |state: &mut State,
+              list: &Value,
+              joiner: Option<StringInput<'_>>,
+              attribute: Option<&str>,
+              options: Kwargs| {
+            let list: Value = match list.try_iter() {
+                Ok(items)
+                    if !list.is_undefined() && attribute.is_none() && !options.has("attribute") =>
+                {
+                    items
+                        .map(|item| printable(&item, &join_spellings))
+                        .collect()
+                }
+                Ok(_) | Err(_) => list.clone(),
+            };
+            filters::join(state, &list, joiner, attribute, options)
+        },
+    );
+    environment.set_formatter(
+        move |out, state, value| match json_text(value, &spellings, 0) {
+            Some(text) => out.write_str(&text).map_err(Error::from),
+            None => escape_formatter(out, state, value),
+        },
+    );
+    let text = environment
         .render_named_str(name, template, context! {})
         .map_err(|error| TemplateError {
             name: name.to_owned(),
             line: error.line().unwrap_or(1),
             describe_error: describe_error(&error),
-        })
+        })?;
+    let used = std::mem::take(&mut *used.lock());
+    Ok(Rendering { text, ..used })
+}
+
+/// The JSON form of a value that Jinja2 would print as Python does, such as `True`, `None` or `['a']`.
+fn json_text(value: &Value, spellings: &FloatSpellings, depth: usize) -> Option<String> {
+    let nested = |item: &Value| match item.as_str() {
+        Some(text) => serde_json::Value::from(text).to_string(),
+        None => json_text(item, spellings, depth + 1).unwrap_or_else(|| item.to_string()),
+    };
+    match value.kind() {
+        ValueKind::Bool => Some(value.is_true().to_string()),
+        ValueKind::None => Some("null".to_owned()),
+        ValueKind::Seq | ValueKind::Iterable if depth < DEPTH_MAX => {
+            let items: Vec<_> = value.try_iter().ok()?.map(|item| nested(&item)).collect();
+            Some(format!("[{}]", items.join(", ")))
+        }
+        ValueKind::Map if depth < DEPTH_MAX => {
+            let entry = |key: Value| {
+                Some(format!(
+                    "{}: {}",
+                    nested(&key),
+                    nested(&value.get_item(&key).ok()?)
+                ))
+            };
+            let entries: Option<Vec<_>> = value.try_iter().ok()?.map(entry).collect();
+            Some(format!("{{{}}}", entries?.join(", ")))
+        }
+        _ => spellings.text(value),
+    }
+}
+
+fn printable(value: &Value, spellings: &FloatSpellings) -> Value {
+    json_text(value, spellings, 0).map_or_else(|| value.clone(), Value::from)
 }
 
 /// Formats an error and its causes, without the location, which is reported separately.
@@ -217,7 +297,7 @@ mod tests {
         let values = values.map(|(key, value)| (key.into(), value.into()));
         let found = render("t.j2", template, &Bytes::new(), BTreeMap::from(values));
         match (found, expected) {
-            (Ok(found), Ok(expected)) => assert_eq!(found, expected),
+            (Ok(found), Ok(expected)) => assert_eq!(found.text, expected),
             (Err(error), Err(words)) => {
                 assert!(error.to_string().contains(words), "{error}");
             }
@@ -275,6 +355,20 @@ mod tests {
             Ok("2.4 100000000000000000002"),
         );
         check("{{ '{\"a\":1,\"a\":2}'|fromjson }}", Err("duplicate key"));
+    }
+
+    #[test]
+    fn values_are_shown_as_json() {
+        for text in ["true", "false", "null", r#"{"a": [true, null, 1.20, "b"]}"#] {
+            check(&format!("{{{{ '{text}'|fromjson }}}}"), Ok(text));
+            check(&format!("{{{{ '{text}'|fromjson|string }}}}"), Ok(text));
+        }
+        check("{{ get('none', true) }} {{ 1 > 2 }}", Ok("true false"));
+        check("{{ '[true,1.20]'|fromjson|join(' ') }}", Ok("true 1.20"));
+        check(
+            "{{ keys('app/db/')|join(',', attribute='name') }}",
+            Ok("host,list,port"),
+        );
     }
 
     #[test]

@@ -31,6 +31,7 @@ mod clocks;
 mod commands;
 mod compare;
 mod config_delivery;
+mod config_instances;
 mod configuration;
 mod console;
 mod crashes;

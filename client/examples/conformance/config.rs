@@ -6,6 +6,15 @@ use serde_json::Value;
 
 use crate::{Command, Outcome, text};
 
+const REJECTED: &str = "the program rejected the values";
+
+/// Reports and returns whether the program accepts a version.
+fn load(live: &LiveConfig, values: &ConfigValues) -> bool {
+    let is_valid = !values.contains_key(&b"reject"[..]);
+    live.report(values, if is_valid { Ok(()) } else { Err(REJECTED) });
+    is_valid
+}
+
 pub(crate) struct Program {
     pub(crate) live: LiveConfig,
     accepted: ConfigValues,
@@ -17,22 +26,22 @@ impl Program {
         let mut live = client
             .live_config(&command.key, Some(command.cache_dir.into()), ladder)
             .await?;
-        let accepted = live.current();
-        live.report(&accepted, Ok(()));
-        Ok(Self { live, accepted })
+        // After a rejection, the last-known-good copy is current.
+        for _ in 0..2 {
+            let accepted = live.current();
+            if load(&live, &accepted) {
+                return Ok(Self { live, accepted });
+            }
+        }
+        Err(REJECTED.into())
     }
 
     /// Handles the next event. Cancel safe.
     pub(crate) async fn receive(&mut self) {
-        let LiveEvent::Changed(values) = self.live.next().await else {
-            return;
-        };
-        if values.contains_key(&b"reject"[..]) {
-            self.live
-                .report(&values, Err("the program rejected the values"));
-        } else {
-            self.live.report(&values, Ok(()));
-            self.accepted = values;
+        match self.live.next().await {
+            LiveEvent::Changed(values) if load(&self.live, &values) => self.accepted = values,
+            LiveEvent::Changed(_) => {}
+            LiveEvent::Warning(warning) => eprintln!("{warning}"),
         }
     }
 

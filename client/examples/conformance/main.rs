@@ -1,5 +1,5 @@
 //! The Rust driver of the clients' conformance scenario. `clients/conformance/README.md` defines its commands.
-#![allow(clippy::print_stdout)]
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 
 mod config;
 mod data;
@@ -31,6 +31,7 @@ struct Command {
     endpoints: Vec<String>,
     certs_dir: String,
     token: String,
+    token_file: String,
     timeout_ms: u64,
     compare: Vec<Value>,
     then: Vec<Value>,
@@ -95,7 +96,11 @@ impl Driver {
                 ..ClientOptions::default()
             };
             let client = Client::connect_with_tls(options, TlsOptions::new(command.certs_dir))?;
-            self.client = Some(client.with_access_token(&command.token)?);
+            self.client = Some(match (&*command.token_file, &*command.token) {
+                ("", "") => client,
+                ("", token) => client.with_access_token(token)?,
+                (path, _) => client.with_access_token_file(path)?,
+            });
             return Ok(Value::Null);
         }
         let client = self

@@ -58,14 +58,15 @@ pub(super) async fn open(
 }
 
 /// Replaces the file durably. Only its owner can read it, because it may contain secrets.
-pub(super) async fn write(path: PathBuf, copy: Arc<Snapshot>) -> Result<(), CachedError> {
-    let result = tokio::task::spawn_blocking({
-        let path = path.clone();
-        let owner_only = Permissions::from_mode(0o600);
-        move || atomic_file::replace(&path, &copy.encode(), Some(owner_only))
-    });
-    let result = result
+pub(crate) fn write_blocking(path: &Path, copy: &Snapshot) -> Result<(), CachedError> {
+    atomic_file::replace(path, &copy.encode(), Some(Permissions::from_mode(0o600)))
+        .map_err(|error| file_error("write", path, error))
+}
+
+/// Runs [`write_blocking`] on another thread.
+pub(crate) async fn write(path: PathBuf, copy: Arc<Snapshot>) -> Result<(), CachedError> {
+    let target = path.clone();
+    tokio::task::spawn_blocking(move || write_blocking(&target, &copy))
         .await
-        .unwrap_or_else(|error| Err(io::Error::other(error)));
-    result.map_err(|error| file_error("write", &path, error))
+        .unwrap_or_else(|error| Err(file_error("write", &path, io::Error::other(error))))
 }

@@ -8,20 +8,21 @@
 //!
 //! Levels are implemented by the servers, and retries in `attempts`.
 
-mod file;
+pub(crate) mod file;
 mod follow;
 mod ladder;
+mod scan;
 mod snapshot;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::TryStreamExt;
 use parking_lot::Mutex;
-use quorate_types::{Ladder, Level, NodeId, RangeId, Revision, Timestamp};
+use quorate_types::{Ladder, Level, NodeId, RangeId, Reason, Revision, Timestamp};
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -33,10 +34,15 @@ use crate::options::{ReadOptions, ScanOptions};
 use crate::response::{Entry, Micros, Receipt, Role};
 
 pub use ladder::CachedLadder;
-use snapshot::Snapshot;
+use scan::PrefixScan;
+pub(crate) use snapshot::Snapshot;
 
 /// Maximum total size of the keys and values in one copy, in bytes.
 pub const CACHED_MAX_BYTES: usize = 64 << 20;
+
+/// Why a server's response did not replace the copy.
+pub(crate) const REPLACED: &str = "the cluster or keyspace was replaced, and lacks this configuration; \
+    run `quorate backup restore`, or `quorate config apply` without stages";
 
 /// Which keys to copy, and where to store the copy.
 #[derive(Clone, Debug, Default)]
@@ -112,6 +118,15 @@ struct Inner {
     copy: Mutex<Option<Arc<Snapshot>>>,
     /// Publishes the copy's revision when its contents change.
     changed: watch::Sender<Revision>,
+    /// See [`Cached::use_for_instance`].
+    is_for_instance: AtomicBool,
+}
+
+/// A server's response.
+struct Fetched {
+    state: CachedState,
+    /// It is from a replacement keyspace that is not ready yet, so the copy was kept.
+    is_incomplete: bool,
 }
 
 impl Client {
@@ -137,6 +152,7 @@ impl Client {
             file_lock: tokio::sync::Mutex::new(()),
             copy: Mutex::new(copy.map(Arc::new)),
             changed,
+            is_for_instance: AtomicBool::new(false),
         };
         Ok(Cached {
             inner: Arc::new(inner),
@@ -154,26 +170,82 @@ impl Cached {
         &self.inner.prefix
     }
 
+    /// The copy's file.
+    pub(crate) fn path(&self) -> Option<PathBuf> {
+        self.inner.path.clone()
+    }
+
+    pub(crate) fn snapshot(&self) -> Option<Arc<Snapshot>> {
+        self.inner.copy.lock().clone()
+    }
+
+    /// Applies the rules for configuration instances: reads do not write the file, because the values may
+    /// not work; a replacement keyspace must be complete; and the copy also covers its absence.
+    pub(crate) fn use_for_instance(&self) {
+        self.inner.is_for_instance.store(true, Ordering::Relaxed);
+    }
+
+    /// Updates the copy from the ladder's servers, if any. Returns false for [`REPLACED`].
+    pub(crate) async fn update(&self, ladder: &CachedLadder) -> Result<bool, CachedError> {
+        let Some(served) = &ladder.served else {
+            return Ok(true);
+        };
+        Ok(!self
+            .inner
+            .fetch(Some(served), ladder.budget())
+            .await?
+            .is_incomplete)
+    }
+
     /// Reads the prefix from servers at the ladder's levels, or else from the copy if it is recent
-    /// enough. A server's response replaces the copy.
+    /// enough. A server's response replaces the copy, unless the cluster or keyspace was replaced and has
+    /// no key under the prefix yet.
     ///
     /// # Errors
     ///
     /// See [`CachedError`]. A permanent error, such as a missing keyspace, is returned even if a
     /// copy exists.
     pub async fn read(&self, ladder: &CachedLadder) -> Result<CachedState, CachedError> {
-        let Some(served) = &ladder.served else {
-            return self
+        Ok(self.read_with_refusal(ladder).await?.0)
+    }
+
+    /// Like [`read`](Self::read). If the copy was used although a server responded, also returns the reason.
+    pub(crate) async fn read_with_refusal(
+        &self,
+        ladder: &CachedLadder,
+    ) -> Result<(CachedState, Option<String>), CachedError> {
+        let from_copy = |failed: Option<String>, has_responded: bool| {
+            let state = self
                 .inner
-                .read_from_copy(ladder, Vec::new())
-                .map_err(|copy| CachedError::NoCopy { copy });
+                .read_from_copy(ladder, Vec::from_iter(failed.clone()));
+            state.map(|state| (state, failed.filter(|_| has_responded)))
         };
+        let Some(served) = &ladder.served else {
+            return from_copy(None, false).map_err(|copy| CachedError::NoCopy { copy });
+        };
+        let is_for_instance = self.inner.is_for_instance();
         match self.inner.fetch(Some(served), ladder.budget()).await {
-            Ok(state) => Ok(state),
+            Ok(fetched)
+                if fetched.is_incomplete && (is_for_instance || ladder.max_age.is_some()) =>
+            {
+                from_copy(Some(REPLACED.to_owned()), true).map_err(|copy| CachedError::NoCopy {
+                    copy: format!("{REPLACED}, or delete the local copy; {copy}"),
+                })
+            }
+            Ok(fetched) => Ok((fetched.state, None)),
             Err(CachedError::Refused(source)) if source.is_retryable() => {
-                let failed = vec![source.to_string()];
-                let served = self.inner.read_from_copy(ladder, failed);
-                served.map_err(|copy| CachedError::Unanswered { source, copy })
+                from_copy(Some(source.to_string()), false)
+                    .map_err(|copy| CachedError::Unanswered { source, copy })
+            }
+            // A replacement cluster lacks keyspaces, users and keys for secrets until it is restored.
+            Err(CachedError::Refused(source))
+                if is_for_instance
+                    && !matches!(
+                        source.reason(),
+                        Some(Reason::PermissionDenied | Reason::FieldInvalid)
+                    ) =>
+            {
+                from_copy(Some(source.to_string()), true).map_err(|_| source.into())
             }
             Err(error) => Err(error),
         }
@@ -249,6 +321,10 @@ fn age(copy: &Snapshot) -> Option<Duration> {
 }
 
 impl Inner {
+    fn is_for_instance(&self) -> bool {
+        self.is_for_instance.load(Ordering::Relaxed)
+    }
+
     /// Options to scan the whole prefix with `ladder`, or at the keyspace's default level.
     fn scan(&self, ladder: Option<&Ladder>, budget: Option<Duration>) -> ScanOptions {
         ScanOptions {
@@ -272,22 +348,20 @@ impl Inner {
             ..self.scan(None, None)
         };
         let requested_at = environment::wall_clock();
-        let mut pages = Box::pin(self.client.scan_pages(scan));
-        let mut found = 0;
-        let mut staleness = Duration::ZERO;
-        while let Some(page) = pages.try_next().await? {
-            for entry in &page.entries {
-                let current = copy.entries.get(&entry.key);
-                if current.is_none_or(|(_, revision)| *revision != entry.revision) {
-                    return Ok(false);
-                }
-            }
-            found += page.entries.len();
-            staleness = page.receipt.staleness.unwrap_or_default();
-        }
-        if found != copy.entries.len() {
+        let found = PrefixScan::read(&self.client, scan).await?;
+        let is_same = |entry: &Entry| {
+            copy.entries
+                .get(&entry.key)
+                .is_some_and(|(_, revision)| *revision == entry.revision)
+        };
+        let CachedState { entries, receipt } = &found.state;
+        if found.is_from_other_keyspace(&copy)
+            || entries.len() != copy.entries.len()
+            || !entries.values().all(is_same)
+        {
             return Ok(false);
         }
+        let staleness = receipt.staleness.unwrap_or_default();
         let mut refreshed = (*copy).clone();
         refreshed.true_at = refreshed.true_at.max(valid_at(requested_at, staleness));
         let refreshed = Arc::new(refreshed);
@@ -311,49 +385,49 @@ impl Inner {
         &self,
         ladder: Option<&Ladder>,
         budget: Option<Duration>,
-    ) -> Result<CachedState, CachedError> {
-        let scan = self.scan(ladder, budget);
-        let previous = self.copy.lock().as_ref().map(|copy| copy.revision);
+    ) -> Result<Fetched, CachedError> {
+        let previous = self.copy.lock().clone();
         let requested_at = environment::wall_clock();
-        let mut pages = Box::pin(self.client.scan_pages(scan));
-        let mut entries = BTreeMap::new();
-        let mut last = None;
-        let mut bytes = 0;
-        while let Some(page) = pages.try_next().await? {
-            for entry in page.entries {
-                bytes += entry.key.len() + entry.value.len();
-                if bytes > CACHED_MAX_BYTES {
-                    return Err(CachedError::TooLarge);
-                }
-                entries.insert(entry.key.clone(), entry);
+        let mut found = PrefixScan::read(&self.client, self.scan(ladder, budget)).await?;
+        let mut is_incomplete = false;
+        if let Some(copy) = &previous {
+            is_incomplete = found.is_empty_replacement(copy)
+                || (self.is_for_instance()
+                    && found.is_partial_replacement(copy, &self.client).await?);
+            if found.incarnation == 0 {
+                found.incarnation = copy.incarnation;
             }
-            last = Some((page.at, page.receipt));
         }
-        let Some((revision, receipt)) = last else {
-            return Err(ClientError::malformed("a scan response").into());
-        };
-        let valid_at = valid_at(requested_at, receipt.staleness.unwrap_or_default());
-        // Revisions can go backwards if another cluster takes over the endpoints.
-        let superseded = previous.filter(|_| receipt.level == Some(Level::Linearizable));
-        self.update_copy(revision, superseded, valid_at, &entries)
-            .await?;
-        Ok(CachedState { entries, receipt })
+        if !is_incomplete {
+            let receipt = &found.state.receipt;
+            let valid_at = valid_at(requested_at, receipt.staleness.unwrap_or_default());
+            // Revisions can go backwards if another cluster takes over the endpoints.
+            let superseded = previous
+                .filter(|_| receipt.level == Some(Level::Linearizable))
+                .map(|copy| copy.revision);
+            self.update_copy(&found, superseded, valid_at).await?;
+        }
+        Ok(Fetched {
+            state: found.state,
+            is_incomplete,
+        })
     }
 
-    /// Replaces the copy with `entries`, unless they are older. A copy at `superseded` is always replaced.
+    /// Replaces the copy with `found`, unless that is older. A copy at `superseded` is always replaced.
     async fn update_copy(
         &self,
-        revision: Revision,
+        found: &PrefixScan,
         superseded: Option<Revision>,
         valid_at: Timestamp,
-        entries: &BTreeMap<Bytes, Entry>,
     ) -> Result<(), CachedError> {
-        let stored = entries.iter().map(|(key, entry)| {
+        let revision = found.revision;
+        let stored = found.state.entries.iter().map(|(key, entry)| {
             let stored = (entry.value.clone(), entry.revision);
             (key.clone(), stored)
         });
         let copy = Arc::new(Snapshot {
             keyspace: self.client.keyspace_name().to_owned(),
+            incarnation: found.incarnation,
             prefix: self.prefix.clone(),
             revision,
             true_at: valid_at,
@@ -381,8 +455,8 @@ impl Inner {
         let _guard = self.file_lock.lock().await;
         let copy = self.copy.lock().clone();
         match self.path.clone().zip(copy) {
-            Some((path, copy)) => file::write(path, copy).await,
-            None => Ok(()),
+            Some((path, copy)) if !self.is_for_instance() => file::write(path, copy).await,
+            Some(_) | None => Ok(()),
         }
     }
 

@@ -2,8 +2,8 @@
 //!
 //! A file contains `QRCOPY01`, the CRC-32 of the rest, the time when the copy was last known to be
 //! current, the revision, keyspace and prefix, the number of keys, and each key, value and
-//! revision. Numbers are little-endian; strings and bytes are length-prefixed. Any corruption
-//! invalidates the whole file.
+//! revision. It ends with the keyspace's incarnation, which earlier releases omit. Numbers are
+//! little-endian; strings and bytes are length-prefixed. Any corruption invalidates the whole file.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +15,10 @@ const MAGIC: &[u8; 8] = b"QRCOPY01";
 
 /// A prefix's values as of one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Snapshot {
+pub(crate) struct Snapshot {
     pub keyspace: String,
+    /// The keyspace's incarnation, or 0 if it is unknown.
+    pub incarnation: u64,
     pub prefix: Bytes,
     pub revision: Revision,
     /// When the copy was last known to match the servers.
@@ -48,6 +50,7 @@ impl Snapshot {
             put_bytes(&mut body, value);
             body.extend_from_slice(&revision.0.to_le_bytes());
         }
+        body.extend_from_slice(&self.incarnation.to_le_bytes());
         let mut file = MAGIC.to_vec();
         file.extend_from_slice(&crc32fast::hash(&body).to_le_bytes());
         file.extend_from_slice(&body);
@@ -75,8 +78,10 @@ impl Snapshot {
             let (key, value) = (body.bytes()?, body.bytes()?);
             entries.insert(key, (value, Revision(body.number()?)));
         }
+        let incarnation = body.number().unwrap_or(0);
         body.0.is_empty().then_some(Snapshot {
             keyspace,
+            incarnation,
             prefix,
             revision,
             true_at: valid_at,
@@ -118,6 +123,7 @@ mod tests {
         let entry = |value: &'static [u8]| (Bytes::from_static(value), Revision(7));
         Snapshot {
             keyspace: "default".to_owned(),
+            incarnation: 3,
             prefix: "app/".into(),
             revision: Revision(9),
             true_at: Timestamp(1_000_000),
@@ -132,6 +138,17 @@ mod tests {
     fn snapshot_round_trips() {
         let copy = sample();
         assert_eq!(Snapshot::decode(&copy.encode().into()), Ok(copy));
+    }
+
+    #[test]
+    fn files_of_earlier_releases_have_no_incarnation() {
+        let file = Bytes::from(sample().encode());
+        let body = file.slice(MAGIC.len() + 4..file.len() - 8);
+        let expected = Snapshot {
+            incarnation: 0,
+            ..sample()
+        };
+        assert_eq!(Snapshot::decode_body(Reader(body)), Some(expected));
     }
 
     #[test]

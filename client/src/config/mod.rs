@@ -26,7 +26,7 @@ mod store;
 pub use error::ConfigError;
 pub use layers::{Explained, LayeredValue, explain_layers, split_layers};
 pub use layout::{ConfigPrefix, RESERVED};
-pub use live::{ConfigValues, InstanceReport, LiveConfig, LiveEvent};
+pub use live::{ConfigValues, InstanceReport, LiveConfig, LiveEvent, RestartTurn, Startup};
 pub use merge::{Conflict, Merged, Tree, merge_values};
 pub use plan::{Change, Plan};
 pub use rollout::{

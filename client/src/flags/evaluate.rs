@@ -46,8 +46,10 @@ impl EvaluationContext {
         if name != TARGETING_KEY && name != TARGETING_KEY_ALIAS {
             return get(name);
         }
-        get(name).or_else(|| self.targeting_key.as_deref().map(Value::from))
-            .or_else(|| get(TARGETING_KEY)).or_else(|| get(TARGETING_KEY_ALIAS))
+        get(name)
+            .or_else(|| self.targeting_key.as_deref().map(Value::from))
+            .or_else(|| get(TARGETING_KEY))
+            .or_else(|| get(TARGETING_KEY_ALIAS))
     }
 }
 
@@ -422,7 +424,11 @@ mod tests {
         check(rules, EvaluationContext::of("x"), "a SPLIT");
         let alias = r#"[{"if":[{"attribute":"targetingKey","values":["x"]}],"split":{"a":1},"by":"targetingKey"}]"#;
         check(alias, EvaluationContext::of("x"), "a SPLIT");
-        check(rules, EvaluationContext::default().with("targetingKey", "x"), "a SPLIT");
+        check(
+            rules,
+            EvaluationContext::default().with("targetingKey", "x"),
+            "a SPLIT",
+        );
         let by = r#"[{"split":{"a":1},"by":"team"}]"#;
         check(by, EvaluationContext::of("x"), "- INVALID_CONTEXT");
         check(by, EvaluationContext::default().with("team", 7), "a SPLIT");

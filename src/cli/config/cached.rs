@@ -1,13 +1,12 @@
-//! Shared by commands that read configuration at startup: a prefix, a ladder, and a local cache for when no
-//! server responds.
+//! Shared by commands that read configuration at startup: layers, a ladder, and a last-known-good copy.
 
 use std::path::PathBuf;
 
 use bytes::Bytes;
 use clap::Args;
 use quorate_client::Client;
-use quorate_client::cached::{Cached, CachedError, CachedLadder, CachedOptions};
-use quorate_client::config::ConfigValues;
+use quorate_client::cached::{CachedError, CachedLadder, CachedOptions};
+use quorate_client::config::{ConfigValues, Startup, explain_layers, split_layers};
 use quorate_types::chain;
 
 use crate::cli::error::CliError;
@@ -20,7 +19,10 @@ const LADDER: &str = "linearizable";
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct CachedArgs {
-    /// Keep a last-known-good copy in this directory and use it when no server responds
+    /// Subdirectories of the prefix to merge, from lowest to highest precedence
+    #[arg(long, value_name = "LAYER,…", value_delimiter = ',')]
+    layers: Vec<String>,
+    /// Keep a last-known-good copy in this directory, and start from it if the cluster has no working values
     #[arg(long, value_name = "DIR", env = "QUORATE_CACHE")]
     cache: Option<PathBuf>,
     /// Levels in order of preference; the last may be `cached:AGE`, which uses the cached copy if it is at
@@ -30,7 +32,7 @@ pub(in crate::cli) struct CachedArgs {
 }
 
 impl CachedArgs {
-    pub(in crate::cli) fn ladder(&self) -> Result<CachedLadder, CliError> {
+    fn ladder(&self) -> Result<CachedLadder, CliError> {
         if let Some(ladder) = &self.level {
             return Ok(ladder.clone());
         }
@@ -43,41 +45,104 @@ impl CachedArgs {
             .map_err(|error| CliError::usage(chain(&error), ""))
     }
 
-    pub(in crate::cli) async fn open(
+    /// Reads the configuration, and warns if it is empty or came from the copy.
+    pub(super) async fn read(
         &self,
         client: &Client,
         prefix: Bytes,
-    ) -> Result<Cached, CliError> {
+        output: &Output,
+    ) -> Result<Startup, CliError> {
+        let (ladder, name) = (self.ladder()?, prefix.escape_ascii().to_string());
         let options = CachedOptions {
             prefix,
             folder: self.cache.clone(),
         };
-        client.cached(options).await.map_err(cached_error)
+        let cached = client.cached(options).await.map_err(cached_error)?;
+        let startup = Startup::read(cached, ladder).await.map_err(cached_error)?;
+        let receipt = &startup.receipt;
+        // Standard output is reserved for the child process or the rendered result.
+        if output.receipt && output.is_json() {
+            output.notice(&crate::cli::output::json::receipt(receipt).to_string());
+            return Ok(startup);
+        }
+        if output.receipt {
+            output.print_receipt(receipt);
+        } else if let Some(age) = receipt.cached_age {
+            let seconds = age.as_secs_f64();
+            let cause = startup.refusal.as_ref().map_or_else(
+                || "no server responded".to_owned(),
+                |refusal| format!("warning: {refusal}"),
+            );
+            output.notice(&format!(
+                "{cause}: using the last-known-good copy, {seconds:.1} s old"
+            ));
+        }
+        if self.merge_layers(startup.values()).is_empty() {
+            let scope = if self.has_layers() {
+                " in these layers"
+            } else {
+                ""
+            };
+            output.notice(&format!("warning: the prefix `{name}` is empty{scope}; check the prefix, the keyspace and the endpoints"));
+        }
+        Ok(startup)
+    }
+
+    pub(super) fn has_layers(&self) -> bool {
+        !self.layers.is_empty()
+    }
+
+    /// The values that the program sees.
+    pub(super) fn merge_layers(&self, values: &ConfigValues) -> ConfigValues {
+        if !self.has_layers() {
+            return values.clone();
+        }
+        let merged = explain_layers(split_layers(values, &self.layers)).into_iter();
+        ConfigValues::new(
+            merged
+                .map(|(name, found)| (name, found.wins.value))
+                .collect(),
+        )
+    }
+
+    /// The full keys that can provide a name, from lowest to highest precedence.
+    pub(super) fn source_keys(&self, prefix: &[u8], name: &[u8]) -> Vec<Bytes> {
+        if !self.has_layers() {
+            return vec![[prefix, name].concat().into()];
+        }
+        let layers = self
+            .layers
+            .iter()
+            .map(|layer| layer.trim_end_matches('/').as_bytes());
+        layers
+            .map(|layer| [prefix, layer, b"/", name].concat().into())
+            .collect()
     }
 }
 
-/// Reads the configuration, and warns if it came from the cache.
-pub(in crate::cli) async fn read(
-    cached: &Cached,
-    ladder: &CachedLadder,
+/// Converts the values that were read, or else those of the last-known-good copy. With `saves`, the former
+/// replace the copy if they can be converted.
+pub(super) async fn convert<T>(
+    startup: &Startup,
+    saves: bool,
     output: &Output,
-) -> Result<ConfigValues, CliError> {
-    let state = cached.read(ladder).await.map_err(cached_error)?;
-    if let (Some(age), false) = (state.receipt.cached_age, output.receipt) {
-        let seconds = age.as_secs_f64();
-        output.notice(&format!(
-            "no server responded: using the last-known-good copy, {seconds:.1} s old"
-        ));
-    }
-    if output.receipt {
-        // Standard output is reserved for the child process or the rendered result.
-        if output.is_json() {
-            output.notice(&crate::cli::output::json::receipt(&state.receipt).to_string())
-        } else {
-            output.print_receipt(&state.receipt)
+    conversion: impl Fn(&ConfigValues) -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    match conversion(startup.values()) {
+        Ok(converted) => {
+            if saves && let Err(warning) = startup.save().await {
+                output.notice(&format!("warning: {warning}"));
+            }
+            Ok(converted)
+        }
+        Err(error) => {
+            let Some(Ok(converted)) = startup.fallback().map(conversion) else {
+                return Err(error);
+            };
+            output.notice(&format!("warning: {error}; using the last-known-good copy"));
+            Ok(converted)
         }
     }
-    Ok(cached.config_values(state))
 }
 
 pub(in crate::cli) fn cached_error(error: CachedError) -> CliError {

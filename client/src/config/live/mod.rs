@@ -1,12 +1,16 @@
 //! Live configuration: follows a prefix, takes part in staged rollouts, and reports the program's version and
 //! health. `docs/internals/config-protocol.md` defines the protocol.
 //!
-//! `state` decides which values to run and what to report, `refresh` reads the cluster, and `reporter` writes
-//! the report.
+//! `state` decides which values to run and what to report, `refresh` reads the cluster, `reporter` writes the
+//! report, and `saver` the last-known-good copy.
 
+mod pacing;
 mod refresh;
 mod reporter;
+mod saver;
+mod startup;
 mod state;
+mod versions;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,12 +18,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_types::LeaseId;
+use futures::future::BoxFuture;
+use quorate_types::{LeaseId, Reason};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
+pub use self::pacing::RestartTurn;
+use self::saver::CopyFile;
+pub use self::startup::Startup;
 pub use self::state::InstanceReport;
 use self::state::InstanceState;
+use self::versions::{Version, Versions};
+use super::Stage;
 use super::layout::{ConfigPrefix, RESERVED};
 use crate::cached::{Cached, CachedError, CachedLadder, CachedOptions, CachedState};
 use crate::client::Client;
@@ -29,6 +39,8 @@ use crate::error::ClientError;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Further warnings are dropped until the program has read these.
 const WARNINGS_MAX: usize = 8;
+/// Maximum size of the used names in a report, as JSON. A longer list is omitted.
+const USES_MAX_BYTES: usize = 2 << 10;
 
 /// One version of a configuration: its values, by key relative to the prefix.
 pub type ConfigValues = Arc<BTreeMap<Bytes, Bytes>>;
@@ -37,7 +49,7 @@ pub type ConfigValues = Arc<BTreeMap<Bytes, Bytes>>;
 pub enum LiveEvent {
     /// The program should switch to these values, and then [report](LiveConfig::report) the result.
     Changed(ConfigValues),
-    /// Reading, saving or reporting has failed, and is being retried.
+    /// Reading, saving or reporting has failed, and is being retried; or the prefix was empty at startup.
     Warning(String),
 }
 
@@ -55,12 +67,23 @@ struct Shared {
     name: String,
     state: watch::Sender<InstanceState>,
     lease: parking_lot::Mutex<Option<LeaseId>>,
+    latest_report: parking_lot::Mutex<Option<InstanceReport>>,
+    /// The prefix under which the instance reports.
+    bundle: Option<ConfigPrefix>,
+    copy: Option<parking_lot::Mutex<CopyFile>>,
     warnings: mpsc::Sender<String>,
+}
+
+impl Shared {
+    fn warn(&self, warning: String) {
+        let _ = self.warnings.try_send(warning);
+    }
 }
 
 impl Client {
     /// Reads the configuration under a prefix, and starts to follow it. With `cache_dir` and a `cached` rung
-    /// in `ladder`, a last-known-good copy is used if no server responds.
+    /// in `ladder`, a last-known-good copy is used if the cluster cannot provide the values, or if the
+    /// program's first [report](LiveConfig::report) is a failure.
     ///
     /// # Errors
     ///
@@ -80,8 +103,14 @@ impl Client {
                 folder: cache_dir,
             })
             .await?;
-        let first = cached.config_values(cached.read(&ladder).await?);
-        Ok(LiveConfig::start(cached, ladder, first))
+        let name = cached.prefix().escape_ascii().to_string();
+        let live = Startup::read(cached, ladder).await?.follow(false);
+        if live.delivered.is_empty() {
+            live.shared.warn(format!(
+                "the prefix `{name}` is empty; check the prefix, the keyspace and the endpoints"
+            ));
+        }
+        Ok(live)
     }
 }
 
@@ -109,29 +138,49 @@ impl Cached {
 impl LiveConfig {
     /// Like [`Client::live_config`], for a copy from which `first` was already read. If its prefix cannot hold
     /// a bundle, the instance does not report.
-    pub fn start(mut cached: Cached, ladder: CachedLadder, first: ConfigValues) -> Self {
+    pub fn start(cached: Cached, ladder: CachedLadder, first: ConfigValues) -> Self {
+        cached.use_for_instance();
+        let applied = Version {
+            values: first,
+            snapshot: cached.snapshot(),
+        };
+        Self::spawn(
+            cached,
+            ladder,
+            InstanceState::new(Versions::new(applied, None), false),
+        )
+    }
+
+    fn spawn(mut cached: Cached, ladder: CachedLadder, state: InstanceState) -> Self {
         let (sender, warnings) = mpsc::channel(WARNINGS_MAX);
+        let first = Arc::clone(state.current());
+        let copy = cached.path().map(|path| CopyFile {
+            path,
+            saved: state.snapshot_to_save(),
+            is_failing: false,
+        });
         let shared = Arc::new(Shared {
             client: cached.client().clone(),
             name: reporter::new_instance_name(),
-            state: watch::Sender::new(InstanceState::new(Arc::clone(&first))),
+            state: watch::Sender::new(state),
             lease: parking_lot::Mutex::new(None),
+            latest_report: parking_lot::Mutex::new(None),
+            bundle: bundle_of(cached.prefix()),
+            copy: copy.map(parking_lot::Mutex::new),
             warnings: sender,
-        });
-        let bundle = std::str::from_utf8(cached.prefix()).ok().and_then(|text| {
-            ConfigPrefix::new(text)
-                .ok()
-                .filter(|bundle| bundle.as_str().starts_with(text))
         });
         cached.follow();
         let mut tasks = JoinSet::new();
-        if let Some(bundle) = &bundle {
+        if let Some(bundle) = &shared.bundle {
             tasks.spawn(reporter::run(
                 Arc::clone(&shared),
                 bundle.instance_key(&shared.name),
             ));
         }
-        tasks.spawn(refresh::run(Arc::clone(&shared), cached, ladder, bundle));
+        tasks.spawn(refresh::run(Arc::clone(&shared), cached, ladder));
+        if shared.copy.is_some() {
+            tasks.spawn(saver::run(Arc::clone(&shared)));
+        }
         Self {
             shared,
             delivered: first,
@@ -165,28 +214,102 @@ impl LiveConfig {
 
     /// Reports whether the program works with `values`. The instance takes part in rollouts from its first
     /// report. A failure with staged values rolls the rollout back, and this instance returns to the applied
-    /// values at once. The reason is stored unencrypted, truncated to 200 characters.
+    /// values at once. Only values that work become the last-known-good copy.
+    ///
+    /// The reason is stored unencrypted, truncated to 200 characters.
     pub fn report(&self, values: &ConfigValues, health: Result<(), &str>) {
         self.shared
             .state
             .send_modify(|state| state.record_health(values, health));
     }
 
-    /// Stops following, and removes the instance's report.
+    /// Reports a failure of a program that cannot keep its previous values itself. The last version that worked,
+    /// if any, becomes [current](Self::current) until another one is applied. The instance stays unhealthy.
+    pub fn reject(&self, values: &ConfigValues, reason: &str) {
+        self.shared
+            .state
+            .send_modify(|state| state.reject(values, reason));
+    }
+
+    /// Whether `values` are those that a rollout is testing on this instance.
+    pub fn is_staged(&self, values: &ConfigValues) -> bool {
+        self.shared.state.borrow().staged() == Some(values)
+    }
+
+    /// Declares that the program uses only the keys that start with one of these full prefixes, so that rollouts
+    /// of other keys do not count it as a test.
+    pub fn set_used_keys(&self, prefixes: &[Bytes]) {
+        let Some(bundle) = &self.shared.bundle else {
+            return;
+        };
+        let names: Option<Vec<String>> = prefixes
+            .iter()
+            .map(|prefix| String::from_utf8(bundle.relative(prefix)?.to_vec()).ok())
+            .collect();
+        let names =
+            names.filter(|names| serde_json::json!(names).to_string().len() <= USES_MAX_BYTES);
+        self.shared
+            .state
+            .send_modify(|state| state.uses = names.unwrap_or_default());
+    }
+
+    /// The last applied values that worked.
+    #[doc(hidden)]
+    pub fn last_good(&self) -> Option<ConfigValues> {
+        self.shared.state.borrow().versions().fallback().cloned()
+    }
+
+    /// Counts this instance among those that take turns to restart.
+    #[doc(hidden)]
+    pub fn announce_restarts(&self) {
+        self.shared.state.send_modify(|state| state.restarts = true);
+    }
+
+    /// Waits until fewer than `max_unavailable` other instances are restarting.
+    #[doc(hidden)]
+    pub fn restart_turn(&self, max_unavailable: Stage) -> BoxFuture<'static, RestartTurn> {
+        Box::pin(pacing::wait_for_turn(
+            Arc::clone(&self.shared),
+            max_unavailable,
+        ))
+    }
+
+    /// Stops following, and removes the instance's report. A rollout continues without this instance; one that
+    /// is dropped instead counts as crashed.
     pub async fn close(mut self) {
         self.tasks.shutdown().await;
-        let lease = self.shared.lease.lock().take();
-        if let Some(lease) = lease {
-            let _ =
-                tokio::time::timeout(CLOSE_TIMEOUT, self.shared.client.revoke_lease(lease)).await;
-        }
+        self.shared
+            .state
+            .send_modify(InstanceState::stop_awaiting_report);
+        saver::save(Arc::clone(&self.shared)).await;
+        reporter::withdraw(&self.shared).await;
     }
+}
+
+/// The directory in which an instance of `prefix` reports: `app/` for `app`, `app/` and `app/DB_`.
+fn bundle_of(prefix: &[u8]) -> Option<ConfigPrefix> {
+    let mut text = std::str::from_utf8(prefix).ok()?;
+    if prefix.last().is_some_and(u8::is_ascii_punctuation) {
+        text = &text[..text.rfind('/').map_or(0, |slash| slash + 1)];
+    }
+    ConfigPrefix::new(text).ok()
+}
+
+fn is_transient(error: &ClientError) -> bool {
+    error.is_retryable()
+        || matches!(
+            error.reason(),
+            Some(Reason::LeaseNotFound | Reason::RevisionCollected)
+        )
 }
 
 /// The delay before a background request is repeated. It is long after a permanent error, so that an instance
 /// without a permission does not flood the audit log.
 fn retry_delay(error: &ClientError) -> Duration {
-    let is_transient =
-        error.is_retryable() || error.reason() == Some(quorate_types::Reason::LeaseNotFound);
-    Duration::from_secs(if is_transient { 1 } else { 60 })
+    Duration::from_secs(match error.reason() {
+        _ if is_transient(error) => 1,
+        // A restore or a new token ends these.
+        Some(Reason::KeyspaceNotFound | Reason::Unauthenticated) => 4,
+        _ => 60,
+    })
 }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::state::Assignment;
 use super::{ConfigValues, Shared, retry_delay};
-use crate::cached::{CACHED_MAX_BYTES, Cached, CachedError, CachedLadder};
+use crate::cached::{CACHED_MAX_BYTES, Cached, CachedError, CachedLadder, REPLACED};
 use crate::config::layout::{ConfigPrefix, STAGED_DELETE, STAGED_PUT};
 use crate::config::store::linearizable;
 use crate::error::ClientError;
@@ -23,12 +23,19 @@ const POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// Bounds the delay of a change for a program whose ladder works without a majority.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Values that the background task has not confirmed for this long are read again, to find the cause.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(6);
+/// Interval at which the warning about an unchanged problem is repeated.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
 /// The fields of a rollout's record that instances use.
 #[derive(Default, Deserialize)]
 struct Selection {
     id: u64,
     round: u64,
     selected: Vec<String>,
+    #[serde(default)]
+    state: String,
 }
 
 struct Refresher<'a> {
@@ -43,13 +50,8 @@ struct Refresher<'a> {
 }
 
 /// Refreshes until the task is aborted.
-pub(super) async fn run(
-    shared: Arc<Shared>,
-    cached: Cached,
-    ladder: CachedLadder,
-    bundle: Option<ConfigPrefix>,
-) {
-    let (shared, bundle, rollout_changed) = (&*shared, bundle.as_ref(), Notify::new());
+pub(super) async fn run(shared: Arc<Shared>, cached: Cached, ladder: CachedLadder) {
+    let (shared, bundle, rollout_changed) = (&*shared, shared.bundle.as_ref(), Notify::new());
     let refresher = Refresher {
         shared,
         cached,
@@ -87,17 +89,23 @@ async fn watch_rollout(shared: &Shared, bundle: Option<&ConfigPrefix>, changed: 
 impl Refresher<'_> {
     async fn run(mut self, rollout_changed: &Notify) {
         let mut changes = self.cached.changes();
-        let mut was_failing = false;
+        let mut warned: Option<(Option<bool>, Instant)> = None;
         loop {
-            let result = self.refresh().await;
-            if let (Err(error), false) = (&result, was_failing) {
-                let warning = format!(
-                    "failed to read the configuration; retrying: {}",
-                    chain(error)
-                );
-                let _ = self.shared.warnings.try_send(warning);
+            match self.refresh().await {
+                Ok(()) => warned = None,
+                Err(error) => {
+                    self.is_outdated = true;
+                    let cause = match &error {
+                        CachedError::Refused(source) => Some(source.is_retryable()),
+                        _ => None,
+                    };
+                    if warned.is_none_or(|(last, until)| last != cause || Instant::now() >= until) {
+                        warned = Some((cause, Instant::now() + WARNING_INTERVAL));
+                        self.shared.warn(format!(
+                            "the configuration is no longer up to date; keeping the current values: {}", chain(&error)));
+                    }
+                }
             }
-            was_failing = result.is_err();
             tokio::select! {
                 _ = changes.changed() => self.is_outdated = true,
                 () = rollout_changed.notified() => {}
@@ -114,17 +122,36 @@ impl Refresher<'_> {
         {
             match self.read_assignment(bundle).await {
                 Ok(current) => assignment = Some(current),
-                Err(error) => self.paused_until = Instant::now() + retry_delay(&error),
+                Err(error) => {
+                    self.paused_until = Instant::now() + retry_delay(&error);
+                    self.is_outdated = true;
+                }
             }
         }
-        let applied = if assignment != known {
+        let is_complete = if assignment != known {
             // The values must be at least as new as the assignment.
-            self.read_applied(&CachedLadder::default_level()).await?
-        } else if self.is_outdated {
-            self.read_applied(&self.ladder).await?
+            self.cached.update(&CachedLadder::default_level()).await?
+        } else if self.is_outdated
+            || self
+                .cached
+                .age()
+                .is_none_or(|age| age > CONFIRMATION_TIMEOUT)
+        {
+            self.cached.update(&self.ladder).await?
         } else {
+            let latest = self.cached.version();
+            self.shared.state.send_modify(|state| state.confirm(latest));
             return Ok(());
         };
+        if !is_complete {
+            self.shared
+                .state
+                .send_modify(|state| state.awaits_restore = true);
+            return Err(CachedError::NoCopy {
+                copy: REPLACED.to_owned(),
+            });
+        }
+        let applied = self.cached.version();
         let mut staged = None;
         if let (
             Some(bundle),
@@ -133,7 +160,7 @@ impl Refresher<'_> {
             }),
         ) = (self.bundle, assignment)
         {
-            staged = Some(self.read_staged(bundle, id, &applied).await?);
+            staged = Some(self.read_staged(bundle, id, &applied.values).await?);
             // Staged keys are deleted after their rollout ends, so the scan may have missed some.
             if self.read_assignment(bundle).await?.rollout != id {
                 return Ok(());
@@ -162,6 +189,7 @@ impl Refresher<'_> {
             id,
             round,
             selected,
+            state,
         } = rollout.unwrap_or_default();
         Ok(Assignment {
             step: head
@@ -173,21 +201,8 @@ impl Refresher<'_> {
                 0
             },
             round,
+            is_rolling_out: matches!(&*state, "checking" | "updating" | "baking"),
         })
-    }
-
-    async fn read_applied(&self, ladder: &CachedLadder) -> Result<ConfigValues, CachedError> {
-        match self.cached.read(ladder).await {
-            Ok(state) => Ok(self.cached.config_values(state)),
-            // The copy in memory is current, although it could not be saved.
-            Err(error @ CachedError::File { .. }) => {
-                let _ = self.shared.warnings.try_send(chain(&error));
-                Ok(self
-                    .cached
-                    .relative_values(self.cached.values().into_iter()))
-            }
-            Err(error) => Err(error),
-        }
     }
 
     /// Returns the applied values with the changes of a rollout.
@@ -204,17 +219,20 @@ impl Refresher<'_> {
         };
         let mut entries = Box::pin(self.shared.client.scan_all(scan));
         let (mut values, mut bytes) = ((**applied).clone(), 0);
-        let relative = |name: &[u8]| bundle.key(name).slice(self.cached.prefix().len()..);
+        let relative = |name: &[u8]| {
+            let (key, prefix) = (bundle.key(name), self.cached.prefix());
+            key.starts_with(prefix).then(|| key.slice(prefix.len()..))
+        };
         while let Some(entry) = entries.try_next().await? {
             bytes += entry.key.len() + entry.value.len();
             if bytes > CACHED_MAX_BYTES {
                 return Err(CachedError::TooLarge);
             }
             let key = &entry.key[dir.len()..];
-            if let Some(name) = key.strip_prefix(STAGED_PUT) {
-                values.insert(relative(name), entry.value);
-            } else if let Some(name) = key.strip_prefix(STAGED_DELETE) {
-                values.remove(&relative(name));
+            if let Some(name) = key.strip_prefix(STAGED_PUT).and_then(relative) {
+                values.insert(name, entry.value);
+            } else if let Some(name) = key.strip_prefix(STAGED_DELETE).and_then(relative) {
+                values.remove(&name);
             }
         }
         Ok(Arc::new(values))

@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Shared, retry_delay};
+use super::{CLOSE_TIMEOUT, InstanceReport, Shared, is_transient, retry_delay};
 use crate::config::store::linearizable;
 use crate::environment;
 use crate::error::ClientError;
 use crate::options::WriteOptions;
 
 /// An instance disappears this long after its last contact with the cluster.
-const LEASE_TTL: Duration = Duration::from_secs(10);
+pub(super) const LEASE_TTL: Duration = Duration::from_secs(10);
+/// The last report of an instance that stops during a rollout is kept for this long, so that a new driver sees it.
+const STOPPED_TTL: Duration = Duration::from_secs(60);
 const HOST_NAME_MAX_BYTES: usize = 64;
 
 /// The host name with a random suffix, so that a restart cannot hide a crash.
@@ -34,10 +36,10 @@ pub(super) async fn run(shared: Arc<Shared>, key: Bytes) {
         let Err(error) = report_under_new_lease(&shared, &key).await else {
             continue;
         };
-        if !error.is_retryable() && !std::mem::replace(&mut has_warned, true) {
+        if !is_transient(&error) && !std::mem::replace(&mut has_warned, true) {
             let warning =
                 format!("failed to report this instance, so staged rollouts skip it: {error}");
-            let _ = shared.warnings.try_send(warning);
+            shared.warn(warning);
         }
         tokio::time::sleep(environment::jittered(retry_delay(&error))).await;
     }
@@ -46,15 +48,17 @@ pub(super) async fn run(shared: Arc<Shared>, key: Bytes) {
 /// Returns when the lease is lost. It is not revoked, so the report stays until the next lease takes it over.
 async fn report_under_new_lease(shared: &Shared, key: &Bytes) -> Result<(), ClientError> {
     let mut states = shared.state.subscribe();
-    // Waiting cannot fail, because `shared` owns the sender.
-    drop(states.wait_for(|state| state.report().is_some()).await);
+    while latest_report(shared).is_none() {
+        // Waiting cannot fail, because `shared` owns the sender.
+        let _ = states.changed().await;
+    }
     let lease = shared.client.grant_lease(LEASE_TTL, None).await?;
     *shared.lease.lock() = Some(lease.id);
     let mut keeper = shared.client.keep_lease(&lease);
     let mut stored = None;
     loop {
-        let report = states.borrow_and_update().report();
-        if report.is_some() && report != stored {
+        let report = latest_report(shared);
+        if report != stored {
             let options = WriteOptions {
                 ladder: linearizable().ladder,
                 lease: Some(lease.id),
@@ -69,4 +73,37 @@ async fn report_under_new_lease(shared: &Shared, key: &Bytes) -> Result<(), Clie
             _ = keeper.lost() => return Ok(()),
         }
     }
+}
+
+/// The current report, or the previous one while the program is loading a version.
+fn latest_report(shared: &Shared) -> Option<InstanceReport> {
+    let current = shared.state.borrow().report();
+    let mut latest = shared.latest_report.lock();
+    *latest = current.or(latest.take());
+    latest.clone()
+}
+
+/// Removes the report. During a rollout, where that would look like a crash, marks it as stopped instead.
+pub(super) async fn withdraw(shared: &Shared) {
+    let lease = shared.lease.lock().take();
+    let (Some(lease), Some(bundle)) = (lease, &shared.bundle) else {
+        return;
+    };
+    let assignment = shared.state.borrow().assignment();
+    if assignment.is_some_and(|it| it.is_rolling_out)
+        && let Some(mut report) = latest_report(shared)
+    {
+        report.stopped = true;
+        let options = WriteOptions {
+            ladder: linearizable().ladder,
+            ttl: Some(STOPPED_TTL),
+            ..WriteOptions::default()
+        };
+        let (key, value) = (
+            bundle.instance_key(&shared.name),
+            serde_json::json!(report).to_string(),
+        );
+        let _ = shared.client.put_with(key, value, options).await;
+    }
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, shared.client.revoke_lease(lease)).await;
 }
