@@ -1,5 +1,6 @@
-# The number of nodes. Three tolerate one failure, and five tolerate two. Before scaling down, drain the
-# highest-numbered nodes; see docs/guide/install.md.
+# The number of nodes. A keyspace has three replicas by default, and tolerates one failure at a time however
+# many nodes there are. Tolerating two needs five nodes and `quorate keyspace alter NAME --replication 5`.
+# Before scaling down, drain the highest-numbered nodes; see docs/guide/install.md.
 replicas: 3
 
 image:
@@ -20,6 +21,34 @@ certManager:
 # Disables TLS and authentication. Anyone who can reach a pod can read and write all data.
 insecure: false
 
+# The name of a secret whose entry `keys` is the file for --secret-keys. Nodes reload it when it changes.
+secretKeys: ""
+
+# The replicas of a range are spread over zones. A node takes its zone from its pod's label
+# topology.kubernetes.io/zone, which Kubernetes sets since version 1.35.
+zones:
+  # For older versions: an image with sh and kubectl. An init container then reads the label of the pod's host,
+  # with a ClusterRole that may get nodes.
+  lookupImage: ""
+  # Leaves a pod pending rather than unbalancing the zones. All hosts must then have a zone.
+  required: false
+
+# Port 7451: the HTTP API, which reads and writes all keys, and the console.
+http:
+  # With `insecure`: host names other than those of the Services, such as that of an Ingress.
+  allowedHosts: []
+  # Web sites whose pages may evaluate flags and read keys, such as https://app.example.
+  allowedOrigins: []
+
+# Port 2379: etcd's API, for the keyspace that `quorate keyspace create etcd --api etcd` creates.
+etcd:
+  enabled: true
+
+# Port 7452: only metrics and health checks, without TLS or authentication. The probes and the ServiceMonitor
+# then use it, so Prometheus needs no certificate.
+metricsPort:
+  enabled: false
+
 storage:
   size: 10Gi
   # Defaults to the cluster's default storage class.
@@ -32,7 +61,7 @@ resources:
   limits:
     memory: 1Gi
 
-# Extra flags for `quorate server`, such as --audit=admin or --etcd-listen=0.0.0.0:2379.
+# Extra flags for `quorate server`, such as --audit=admin.
 options: []
 # The log filter, such as `info,quorate_raft=debug`.
 log: ""

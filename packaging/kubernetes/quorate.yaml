@@ -26,6 +26,7 @@ metadata:
     app.kubernetes.io/name: quorate
     app.kubernetes.io/instance: quorate
     app.kubernetes.io/version: "0.3.0"
+    app.kubernetes.io/component: nodes
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -39,6 +40,9 @@ spec:
     - name: http
       port: 7451
       targetPort: http
+    - name: etcd
+      port: 2379
+      targetPort: etcd
 ---
 # A single address for clients, load-balanced over the ready nodes.
 apiVersion: v1
@@ -57,6 +61,12 @@ spec:
     - name: grpc
       port: 7450
       targetPort: grpc
+    - name: http
+      port: 7451
+      targetPort: http
+    - name: etcd
+      port: 2379
+      targetPort: etcd
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -100,6 +110,8 @@ spec:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: DoNotSchedule
+          # Otherwise a host that pods cannot use counts as empty, and keeps further pods pending.
+          nodeTaintsPolicy: Honor
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: quorate
@@ -107,6 +119,7 @@ spec:
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
+          nodeTaintsPolicy: Honor
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: quorate
@@ -121,6 +134,7 @@ spec:
             - --dir=/data
             - --listen=0.0.0.0:7450
             - --certs-dir=/certs
+            - --etcd-listen=0.0.0.0:2379
             - --peer=1=quorate-0.quorate.$(POD_NAMESPACE).svc:7450
             - --peer=2=quorate-1.quorate.$(POD_NAMESPACE).svc:7450
             - --peer=3=quorate-2.quorate.$(POD_NAMESPACE).svc:7450
@@ -133,6 +147,10 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
+            - name: QUORATE_ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
             - name: QUORATE_ADVERTISE
               value: $(POD_NAME).quorate.$(POD_NAMESPACE).svc:7450
           ports:
@@ -140,6 +158,8 @@ spec:
               containerPort: 7450
             - name: http
               containerPort: 7451
+            - name: etcd
+              containerPort: 2379
           # Allow up to an hour for log replay after a crash.
           startupProbe:
             httpGet:

@@ -12,10 +12,12 @@ spec:
   selector:
     matchLabels:
       {{- include "quorate.selector" . | nindent 6 }}
+      # Through both Services, each node would be scraped twice.
+      app.kubernetes.io/component: nodes
   endpoints:
-    - port: http
+    - port: {{ if (.Values.metricsPort).enabled }}metrics{{ else }}http{{ end }}
       interval: {{ .Values.serviceMonitor.interval }}
-      {{- if not .Values.insecure }}
+      {{- if not (or .Values.insecure (.Values.metricsPort).enabled) }}
       scheme: https
       tlsConfig:
         # Prometheus scrapes pods by IP address. Every node's certificate is valid for this name.

@@ -6,18 +6,19 @@ metadata:
   name: {{ .Release.Name }}
   labels:
     {{- include "quorate.labels" . | nindent 4 }}
+    app.kubernetes.io/component: nodes
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector:
     {{- include "quorate.selector" . | nindent 4 }}
   ports:
-    - name: grpc
-      port: 7450
-      targetPort: grpc
-    - name: http
-      port: 7451
-      targetPort: http
+    {{- include "quorate.clientPorts" . | nindent 4 }}
+    {{- if (.Values.metricsPort).enabled }}
+    - name: metrics
+      port: 7452
+      targetPort: metrics
+    {{- end }}
 ---
 # A single address for clients, load-balanced over the ready nodes.
 apiVersion: v1
@@ -30,6 +31,4 @@ spec:
   selector:
     {{- include "quorate.selector" . | nindent 4 }}
   ports:
-    - name: grpc
-      port: 7450
-      targetPort: grpc
+    {{- include "quorate.clientPorts" . | nindent 4 }}
