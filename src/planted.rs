@@ -326,6 +326,11 @@ pub const SIMULATED: &[PlantedBug] = &[
         Bug::DelayAsClockOffset,
     ),
     plant(
+        "ignore-future-revisions",
+        "nodes use their clocks although revisions are ahead of them",
+        Bug::IgnoreFutureRevisions,
+    ),
+    plant(
         "lease-despite-wrong-clock",
         "a leader keeps serving lease reads although a replica's clock is beyond the bound",
         Bug::LeaseDespiteWrongClock,

@@ -110,7 +110,7 @@ impl Archive {
         envelope::seal(name, message.encode_to_vec(), self.key.as_ref())
     }
 
-    async fn manifest(&self, id: &str, number: u64) -> Result<Manifest, BackupError> {
+    pub(crate) async fn manifest(&self, id: &str, number: u64) -> Result<Manifest, BackupError> {
         let name = manifest_name(id, number);
         match self.read::<Manifest>(&name).await? {
             Some((manifest, _)) if manifest.number == number => Ok(manifest),
@@ -345,7 +345,8 @@ impl Archive {
         complete.sort_by_key(|backup| backup.last.through);
         let mut seen_selections = BTreeSet::new();
         for Backup { id, last, catalog } in complete.into_iter().rev() {
-            if !seen_selections.insert((catalog.cluster_id, last.chosen)) && last.through < before.0
+            if !seen_selections.insert((catalog.cluster_id, last.chosen))
+                && last.through.saturating_sub(last.lead) < before.0
             {
                 expired.push(id);
             }

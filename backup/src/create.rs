@@ -382,6 +382,7 @@ impl BackupWriter<'_> {
             bytes,
             catalog_of: number,
             through: survey_response.now.max(through + 1),
+            lead: survey_response.lead,
             chosen: self.keyspaces.clone(),
             all_leases: active.cursors.is_none(),
             left_out: self.filter_catalog(&mut catalog),

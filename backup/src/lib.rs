@@ -23,6 +23,7 @@ pub mod etcd;
 mod loader;
 mod pass;
 pub mod restore;
+mod revision_lead;
 pub mod salvage;
 mod store;
 mod verify;

@@ -64,6 +64,7 @@ async fn begin(
     admin: &Admin,
     keyspace: &SavedKeyspace,
     authors: &[String],
+    newest_revision: u64,
     dry_run: bool,
 ) -> Result<v1::BeginRestoreResponse, BackupError> {
     let name = keyspace.name.clone();
@@ -71,6 +72,7 @@ async fn begin(
         keyspace: Some(keyspace.clone()),
         authors: authors.to_vec(),
         dry_run,
+        newest_revision,
     };
     match with_retries(&format!("create keyspace {name}"), || {
         admin.begin_restore(request.clone())
@@ -89,7 +91,7 @@ pub(crate) async fn check_target_empty(
     admin: &Admin,
     keyspace: &SavedKeyspace,
 ) -> Result<(), BackupError> {
-    begin(admin, keyspace, &[], true).await.map(drop)
+    begin(admin, keyspace, &[], 0, true).await.map(drop)
 }
 
 /// Adds a catalog's users and roles, and returns the number of new users.
@@ -148,11 +150,12 @@ pub(crate) async fn await_indexes(
 
 impl<'a> Loader<'a> {
     /// Creates the keyspace. `authors` lists the names that the author numbers in the rows refer
-    /// to.
+    /// to. The cluster's revisions advance to `newest_revision` if they are behind it.
     pub(crate) async fn begin(
         admin: &'a Admin,
         saved: &SavedKeyspace,
         authors: &[String],
+        newest_revision: u64,
         observer: &'a dyn Observer,
     ) -> Result<Loader<'a>, BackupError> {
         let options = keyspace_options(saved)?;
@@ -160,7 +163,7 @@ impl<'a> Loader<'a> {
             incarnation,
             authors,
             warnings,
-        } = begin(admin, saved, authors, false).await?;
+        } = begin(admin, saved, authors, newest_revision, false).await?;
         let name = &saved.name;
         for warning in warnings {
             observer.on_message(&format!(

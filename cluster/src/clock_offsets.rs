@@ -92,6 +92,16 @@ pub struct ClockEstimate {
 }
 
 impl ClockEstimate {
+    /// Gives the time for revisions and expiry. If two halves of the clocks disagree, it is that of the
+    /// earlier half: neither a revision in the future nor an expiry can be undone.
+    pub fn cautious_correction(&self) -> i64 {
+        if self.disagreement == 0 {
+            self.correction
+        } else {
+            self.conservative
+        }
+    }
+
     /// Whether a clock is known to be wrong: this one, or one of two halves.
     pub fn is_alarming(&self) -> bool {
         self.correction != 0 || self.disagreement != 0

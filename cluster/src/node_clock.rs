@@ -1,18 +1,26 @@
 //! The node's clock: the local [`Clock`], corrected by the other nodes' clocks if it is far off,
 //! and made strictly increasing.
+//!
+//! Revisions never decrease, so they stay ahead of a clock that was set back. The *revision time* then
+//! continues from the highest revision on the monotonic clock, and heartbeats spread it to all nodes. It is not
+//! stored, so its lead ends as soon as the wall clock passes it, as after a boot in 1970.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
+use quorate_types::expiry_clock::LEAD_DECAY_DIVISOR;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{HybridClock, NodeId, Timestamp};
+use quorate_types::{ExpiryClock, HybridClock, NodeId, Timestamp};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::clock_offsets::{ClockEstimate, Offset, PeerClocks, Sample, exceeds_max_offset};
 use crate::environment::Clock;
+
+/// Higher revisions are ignored, so that sums cannot overflow.
+const FLOOR_MAX: Timestamp = Timestamp(1 << 62);
 
 /// One clock for all groups of a node.
 #[derive(Debug)]
@@ -26,10 +34,15 @@ pub struct NodeClock {
     peers: Mutex<PeerClocks>,
     /// Cached from the last [`ClockEstimate`].
     correction: AtomicI64,
-    conservative: AtomicI64,
+    cautious: AtomicI64,
+    disagreement: AtomicU64,
     has_estimate: AtomicBool,
     /// See [`PeerClocks::max_offset`].
     max_offset: AtomicU64,
+    /// [`NodeClock::revision_floor`], extrapolated back to `origin`; 0: no revision is known.
+    floor_at_origin: AtomicU64,
+    /// Whether the cluster version allows a lead.
+    may_lead: AtomicBool,
 }
 
 impl NodeClock {
@@ -43,23 +56,111 @@ impl NodeClock {
             base: AtomicI64::new(base),
             peers: Mutex::default(),
             correction: AtomicI64::new(0),
-            conservative: AtomicI64::new(0),
+            cautious: AtomicI64::new(0),
+            disagreement: AtomicU64::new(0),
             has_estimate: AtomicBool::new(false),
             max_offset: AtomicU64::new(0),
+            floor_at_origin: AtomicU64::new(0),
+            may_lead: AtomicBool::new(false),
         }
     }
 
     /// This node's uncorrected time, which other nodes compare with theirs.
     pub fn local_now(&self) -> Timestamp {
+        self.read_checked().0
+    }
+
+    /// The uncorrected time, and the microseconds since `origin`. Compensates a jump first.
+    fn read_checked(&self) -> (Timestamp, u64) {
         let (now, base) = self.read_clock();
         if exceeds_max_offset(base - self.base.load(Ordering::Relaxed)) {
             self.handle_jump(base);
         }
-        now
+        (now, now.0.wrapping_sub(base.cast_unsigned()))
     }
 
-    /// The time that most nodes agree on.
+    /// The revision time: the time that most nodes agree on, unless revisions are ahead of it.
     pub fn now(&self) -> Timestamp {
+        self.expiry_clock().now
+    }
+
+    /// The revision time and its lead over the wall clock.
+    pub fn expiry_clock(&self) -> ExpiryClock {
+        let (wall, now) = self.wall_and_revision_time();
+        if now == wall
+            || !self.may_lead.load(Ordering::Relaxed)
+            || is_planted(Bug::IgnoreFutureRevisions)
+        {
+            return wall.into();
+        }
+        let lead = now.saturating_duration_since(wall);
+        ExpiryClock { now, lead }
+    }
+
+    /// How far revisions are ahead of the wall clock, even if the revision time may not follow them yet.
+    pub fn revision_lead(&self) -> Duration {
+        let (wall, now) = self.wall_and_revision_time();
+        now.saturating_duration_since(wall)
+    }
+
+    fn wall_and_revision_time(&self) -> (Timestamp, Timestamp) {
+        let (local_now, elapsed_micros) = self.read_checked();
+        let correction = self.cautious.load(Ordering::Relaxed);
+        let wall = Timestamp(local_now.0.saturating_add_signed(correction));
+        // A read may close a revision that is this far ahead, and must not advance the time by doing so.
+        let floor = self
+            .floor_after(elapsed_micros)
+            .saturating_sub(CLOCK_OFFSET_MAX);
+        (wall, wall.max(floor))
+    }
+
+    /// Sets whether the revision time may follow revisions that are ahead of the wall clock.
+    pub fn allow_lead(&self, is_allowed: bool) {
+        self.may_lead.store(is_allowed, Ordering::Relaxed);
+    }
+
+    /// The highest observed revision, plus the time since. Zero if none was observed.
+    pub fn revision_floor(&self) -> Timestamp {
+        self.floor_after(self.elapsed_micros())
+    }
+
+    fn floor_after(&self, elapsed_micros: u64) -> Timestamp {
+        match self.floor_at_origin.load(Ordering::Relaxed) {
+            0 => Timestamp::ZERO,
+            floor => Timestamp(floor + decayed(elapsed_micros)),
+        }
+    }
+
+    /// Records a committed revision, or a peer's [`NodeClock::revision_floor`]. Never pass a clock reading:
+    /// one wrong clock would move all revisions.
+    pub fn observe_revision(&self, revision: Timestamp) {
+        let at_origin = revision.0.saturating_sub(decayed(self.elapsed_micros()));
+        if revision <= FLOOR_MAX {
+            self.floor_at_origin.fetch_max(at_origin, Ordering::Relaxed);
+        }
+    }
+
+    /// The distance between two halves of the known clocks if it is out of bounds; otherwise zero.
+    pub fn disagreement(&self) -> Duration {
+        Duration::from_micros(self.disagreement.load(Ordering::Relaxed))
+    }
+
+    /// Whether any peer's clock is known.
+    pub fn has_estimate(&self) -> bool {
+        self.has_estimate.load(Ordering::Relaxed)
+    }
+
+    /// How long ago `revision` was assigned, apart from [`NodeClock::uncertainty`]. `None` if clocks disagree
+    /// or revisions have a lead, because revision time stands still while nodes are stopped.
+    pub fn age_of(&self, revision: Timestamp) -> Option<Duration> {
+        let (wall, now) = self.wall_and_revision_time();
+        let is_known =
+            now <= wall.saturating_add(CLOCK_OFFSET_MAX) && self.disagreement().is_zero();
+        is_known.then(|| now.saturating_duration_since(revision))
+    }
+
+    /// The wall-clock time that most nodes agree on, or this node's if there is no majority.
+    pub fn wall_clock(&self) -> Timestamp {
         let local_now = self.local_now();
         Timestamp(
             local_now
@@ -70,11 +171,14 @@ impl NodeClock {
 
     /// A time that at least half of the nodes have reached, for actions that must not happen early.
     /// `None` if the node has peers but knows none of their clocks yet.
-    pub fn conservative_now(&self, has_peers: bool) -> Option<Timestamp> {
-        let local_now = self.local_now();
-        let has_estimate = !has_peers || self.has_estimate.load(Ordering::Relaxed);
-        let conservative = self.conservative.load(Ordering::Relaxed);
-        has_estimate.then(|| Timestamp(local_now.0.saturating_add_signed(conservative)))
+    pub fn conservative_now(&self, has_peers: bool) -> Option<ExpiryClock> {
+        let clock = self.expiry_clock();
+        let estimate = self.peers.lock().clock_estimate();
+        let shift = estimate
+            .conservative
+            .saturating_sub(estimate.cautious_correction());
+        let now = Timestamp(clock.now.0.saturating_add_signed(shift.min(0)));
+        (!has_peers || self.has_estimate()).then_some(ExpiryClock { now, ..clock })
     }
 
     /// A timestamp greater than all earlier ones of this node, except those issued while its clock
@@ -148,10 +252,13 @@ impl NodeClock {
         Timestamp(local_now.0.saturating_add_signed(earliest))
     }
 
+    fn elapsed_micros(&self) -> u64 {
+        self.origin.elapsed().as_micros() as u64
+    }
+
     fn read_clock(&self) -> (Timestamp, i64) {
         let now = self.clock.now();
-        let elapsed_micros = self.origin.elapsed().as_micros() as u64;
-        (now, now.0.wrapping_sub(elapsed_micros).cast_signed())
+        (now, now.0.wrapping_sub(self.elapsed_micros()).cast_signed())
     }
 
     /// Compensates a clock jump, using the peers' earlier offsets until new heartbeats arrive.
@@ -169,11 +276,18 @@ impl NodeClock {
         let estimate = peers.clock_estimate();
         self.correction
             .store(estimate.correction, Ordering::Relaxed);
-        self.conservative
-            .store(estimate.conservative, Ordering::Relaxed);
+        self.cautious
+            .store(estimate.cautious_correction(), Ordering::Relaxed);
+        self.disagreement
+            .store(estimate.disagreement.unsigned_abs(), Ordering::Relaxed);
         self.max_offset.store(peers.max_offset(), Ordering::Relaxed);
         self.has_estimate
             .store(peers.has_samples(), Ordering::Relaxed);
         estimate
     }
+}
+
+/// The revision time that passes in `micros` while revisions have a lead.
+fn decayed(micros: u64) -> u64 {
+    micros - micros / u64::from(LEAD_DECAY_DIVISOR)
 }

@@ -10,7 +10,9 @@ use quorate_proto::internal::{Command, EventualRequest, EventualResponse, Ladder
 use quorate_storage::engine::{Engine, IndexPage, IndexRequest};
 use quorate_storage::log::NodeLog;
 use quorate_types::causal::{Dots, KeyState};
-use quorate_types::{ConflictPolicy, KeyInterval, NodeId, RangeId, Revision, Task, Timestamp};
+use quorate_types::{
+    ConflictPolicy, ExpiryClock, KeyInterval, NodeId, RangeId, Revision, Task, Timestamp,
+};
 use thiserror::Error;
 use tokio::time::Instant;
 
@@ -83,6 +85,11 @@ pub trait Peers: Send + Sync {
 
     /// The wall clock.
     fn now(&self) -> Timestamp;
+
+    /// The wall clock, and the lead of the writes' timestamps over it.
+    fn expiry_clock(&self) -> ExpiryClock {
+        self.now().into()
+    }
 
     /// Whether the wall clock is known to be within `CLOCK_OFFSET_MAX` of most other nodes' clocks.
     fn clock_is_sound(&self) -> bool;

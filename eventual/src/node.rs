@@ -683,10 +683,13 @@ impl Inner {
         let Some(placement) = self.placements.place(replica.range) else {
             return Ok(());
         };
-        let offset = u64::try_from(CLOCK_OFFSET_MAX.as_micros()).unwrap_or(u64::MAX);
-        let deadline = Timestamp(self.peers.now().0.saturating_sub(offset));
+        let mut clock = self.peers.expiry_clock();
+        clock.now = clock.now.saturating_sub(CLOCK_OFFSET_MAX);
         for _ in 0..EXPIRE_STEPS_MAX {
-            if !replica.expire_batch(deadline, placement.expires_whole_counters)? {
+            let whole_counters = placement.expires_whole_counters;
+            if !replica.expire_batch(clock.wall(), whole_counters)?
+                && !replica.sweep_expired(clock, whole_counters)?
+            {
                 break;
             }
             tokio::task::yield_now().await;

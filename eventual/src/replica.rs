@@ -15,6 +15,7 @@ use quorate_storage::log::{Done, GroupLog, LogEntry, LogError};
 use quorate_types::causal::{
     Actor, Clock, Delta, Dot, Dots, KeyState, Record, UnsettledKeys, accept_all, join_key, settle,
 };
+use quorate_types::expiry_clock::ExpirySweep;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, NodeId, RangeId, Timestamp};
 use tokio::sync::oneshot;
@@ -157,6 +158,8 @@ pub(crate) struct Replica {
 
 /// The state that the replica's lock protects.
 struct State {
+    /// Used only while revisions are ahead of the wall clock.
+    expiry_sweep: ExpirySweep<Bytes>,
     clock: Clock,
     count: DotCounter,
     /// The index of the last WAL entry.

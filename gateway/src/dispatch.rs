@@ -124,6 +124,7 @@ impl Gateway {
         }
         if context.forwarded.is_none() {
             self.check_clock()?;
+            self.check_clock_for_ttl(request)?;
         }
         self.admission().admit(request_bytes(request))
     }

@@ -19,6 +19,7 @@ mod background;
 mod boxed;
 mod dispatch;
 mod eventual;
+mod expiry;
 mod gateway;
 pub mod metrics;
 pub mod monitoring;

@@ -178,6 +178,8 @@ impl Gateway {
     }
 
     fn open_entry(&self, entry: &mut v1::KeyValue, missing_code: Code) -> Result<(), GatewayError> {
+        // Every entry that a client receives passes through here.
+        entry.expires_at = self.wall_expiry(entry);
         if !is_sealed(&entry.value) {
             return Ok(());
         }

@@ -1,6 +1,9 @@
-//! A node process whose clock is an hour ahead raises an alarm and does not expire keys early.
+//! A node process whose clock is an hour ahead raises an alarm and does not expire keys early. Backups,
+//! restores and salvage work after a wrong clock has moved revisions into the future.
 
 use std::time::Duration;
+
+use quorate_cluster::environment::{Clock, SystemClock};
 
 use crate::harness::{Cluster, READY_TIMEOUT, free_address, wait_until};
 
@@ -71,4 +74,60 @@ async fn check_alert_metrics(cluster: &Cluster, node: u64, offset_file: &std::pa
         },
     )
     .await;
+}
+
+async fn check_values_and_expiry(cluster: &Cluster, value: &str) {
+    assert_eq!(cluster.expect_line(0, "get key").await.text(), value);
+    cluster.expect_line(0, "put short value --ttl 100ms").await;
+    wait_until("a value to expire", READY_TIMEOUT, async || {
+        cluster.run(&["get", "short"]).await.text().is_empty()
+    })
+    .await;
+    cluster.expect_line(0, "get long").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_with_future_revisions_is_backed_up_restored_and_salvaged() {
+    let dir = tempfile::tempdir().unwrap();
+    let [offset, backups, salvaged] =
+        ["clock", "backups", "salvaged"].map(|name| dir.path().join(name).display().to_string());
+    std::fs::write(&offset, AHEAD_MS).unwrap();
+    let mut source = Cluster::start_with(1, &[format!("--clock-offset-file={offset}")]).await;
+    source
+        .expect(0, &["put", "long", "value", "--ttl", TTL])
+        .await;
+    source.node(1).terminate().await;
+    std::fs::write(&offset, "0").unwrap();
+    source.node(1).start();
+    source.ready().await;
+    source.expect(0, &["backup", "create", &backups]).await;
+    source.expect_line(0, "put key first").await;
+    check_values_and_expiry(&source, "first").await;
+    let between = SystemClock.now().to_rfc3339();
+    check_values_and_expiry(&source, "first").await;
+    source.expect_line(0, "put key second").await;
+    source.expect(0, &["backup", "create", &backups]).await;
+
+    let target = source.start_another(1).await;
+    target.expect_line(0, "keyspace create own").await;
+    target
+        .expect_line(0, "put kept value --ttl 10m --keyspace own")
+        .await;
+    target.expect_line(0, "delete ready").await;
+    target
+        .expect(0, &["backup", "restore", &backups, "--at", &between])
+        .await;
+    check_values_and_expiry(&target, "first").await;
+    target.expect_line(0, "get kept --keyspace own").await;
+
+    source.node(1).kill();
+    let lost = source.node(1).dir.display().to_string();
+    source
+        .expect(0, &["salvage", &lost, "--to", &salvaged])
+        .await;
+    std::fs::remove_dir_all(&lost).unwrap();
+    std::fs::rename(format!("{salvaged}/node-1"), &lost).unwrap();
+    source.node(1).start();
+    source.ready().await;
+    check_values_and_expiry(&source, "second").await;
 }

@@ -55,7 +55,7 @@ pub use delta::Delta;
 pub use dots::Dots;
 pub use encoding::DecodeError;
 pub use evaluate::{EvaluateError, Field, KeyReading, Reading, VisibleValue, evaluate};
-pub use expiry::{Lifetime, effective_expiries, expire_whole_counters};
+pub use expiry::{Lifetime, effective_expiries, effective_lifetimes, expire_whole_counters};
 pub use intervals::Intervals;
 pub use join::{JoinOutcome, accept, expire, join_key, join_range, settle};
 pub use log_write::{LadderDeltas, LogWrite, LogWriteResult};

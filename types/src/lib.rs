@@ -8,6 +8,7 @@ pub mod causal;
 pub mod config_keys;
 pub mod duration;
 pub mod error;
+pub mod expiry_clock;
 pub mod ids;
 pub mod key;
 pub mod ladder;
@@ -36,6 +37,7 @@ pub use async_recursion::async_recursion as boxed_future;
 pub use causal::{Actor, Context, Dot};
 pub use duration::{format_duration, parse_duration};
 pub use error::{Effect, FieldError, ParseError, Reason, chain};
+pub use expiry_clock::ExpiryClock;
 pub use ids::{Author, ClientId, KeyspaceId, LeaseId, NodeId, RangeId, RequestHandle, RequestId};
 pub use key::{
     KeyInterval, Partitioning, RESERVED_PREFIX, decode_key, encode_key, key_at, keyspace_interval,

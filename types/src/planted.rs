@@ -225,6 +225,8 @@ pub enum Bug {
     TokenInAnyRange,
     /// A heartbeat's delay is taken for a clock offset.
     DelayAsClockOffset,
+    /// Nodes use their clocks although revisions are ahead of them.
+    IgnoreFutureRevisions,
     /// A leader keeps serving lease reads although a replica's clock is beyond the bound.
     LeaseDespiteWrongClock,
     /// A linearizable scan of several ranges trusts the clocks that assign their revisions.

@@ -143,7 +143,15 @@ impl Script {
             .as_ref()
             .map_or(WriteContext::Coordinator, WriteContext::Client);
         let (actor, now) = (store.actor(), Timestamp(timestamp));
-        let (view, source) = (store.state(&KEY), WriteSource { seen, actor, now });
+        let (view, source) = (
+            store.state(&KEY),
+            WriteSource {
+                seen,
+                actor,
+                lead: std::time::Duration::ZERO,
+                now,
+            },
+        );
         let expiry = self.ttl.map(|ttl| Timestamp(timestamp + ttl));
         let planned = plan(self.policy, &Limits::default(), &view, source, &update)
             .map_err(|error| error.to_string())?;

@@ -59,7 +59,7 @@ async fn begin<'a>(
     }
     keyspace.origin = "etcd".to_owned();
     cap_replication(&mut keyspace, cluster.nodes, observer);
-    Loader::begin(admin, &keyspace, &[], observer).await
+    Loader::begin(admin, &keyspace, &[], 0, observer).await
 }
 
 /// Converts a put or delete to the row format of an etcd keyspace.

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use quorate_client::Admin;
 use quorate_proto::v1::{SavedKeyspace, SavedPage};
 use quorate_types::Timestamp;
-use quorate_types::limits::CLOCK_OFFSET_MAX;
 
 use self::restore_point::RestorePoint;
 use crate::cluster::{keyspace_options, survey, with_retries};
 use crate::contents::{Contents, Shard};
 use crate::loader::{Loader, add_users, await_indexes, cap_replication, check_target_empty};
+use crate::revision_lead::{required_revision, revision_at};
 use crate::{Archive, BackupError, Observer};
 
 /// The options that release 2 neither saves nor restores.
@@ -27,6 +27,8 @@ pub struct RestoreOptions {
     pub id: Option<String>,
     /// The restore point. `None` selects the backup's latest.
     pub at: Option<Timestamp>,
+    /// Whether `at` is a wall-clock time instead of a revision. They differ after a wrong clock.
+    pub is_wall_time: bool,
     /// Pairs of name in the backup and name to restore to. If empty, all keyspaces and the users
     /// are restored.
     pub keyspaces: Vec<(String, String)>,
@@ -88,6 +90,8 @@ pub struct Plan<'a> {
     /// The keyspaces to restore.
     pub keyspaces: Vec<KeyspacePlan>,
     point: RestorePoint<'a>,
+    /// See [`required_revision`].
+    required_revision: u64,
     options: &'a RestoreOptions,
 }
 
@@ -103,26 +107,27 @@ impl<'a> Plan<'a> {
         observer: &dyn Observer,
     ) -> Result<Plan<'a>, BackupError> {
         let names: Vec<&String> = options.keyspaces.iter().map(|(old, _)| old).collect();
-        let candidates = archive.candidates(options.id.as_deref(), options.at);
+        let id = options.id.as_deref();
+        let at = match options.at {
+            Some(time) if options.is_wall_time => Some(revision_at(archive, id, time).await?),
+            at => at,
+        };
+        if let Some(revision) = at.filter(|_| at != options.at) {
+            observer.on_message(&format!(
+                "the source's revisions were ahead of its clock: that time is revision {revision}"
+            ));
+        }
+        let candidates = archive.candidates(id, at);
         let (backup, notes) = selection::select(candidates.await?, &names)?;
         notes.iter().for_each(|note| observer.on_message(note));
         let point = RestorePoint::find(
             archive,
             &backup,
-            options.at.unwrap_or(Timestamp(backup.last.through)),
+            at.unwrap_or(Timestamp(backup.last.through)),
         )
         .await?;
         let cluster = survey(admin).await?;
-        if point.at > Timestamp(cluster.now).saturating_add(CLOCK_OFFSET_MAX) {
-            let problem = format!(
-                "the cluster's clock, {}, is behind the backup",
-                Timestamp(cluster.now).to_rfc3339()
-            );
-            return Err(BackupError::refused(
-                problem,
-                "correct the nodes' clocks: revisions must not go backwards",
-            ));
-        }
+        let required_revision = required_revision(&cluster, point.at.0, backup.last.lead, observer);
         let existing_keyspaces = cluster.catalog.unwrap_or_default().keyspaces;
         let mut keyspaces = Vec::new();
         for (saved, name) in chosen(&point.catalog.keyspaces, options)? {
@@ -210,6 +215,7 @@ impl<'a> Plan<'a> {
             id: backup.id,
             keyspaces,
             point,
+            required_revision,
             options,
         })
     }
@@ -233,7 +239,14 @@ impl<'a> Plan<'a> {
         {
             loaders.push((
                 planned,
-                Loader::begin(admin, &planned.keyspace, &catalog.authors, observer).await?,
+                Loader::begin(
+                    admin,
+                    &planned.keyspace,
+                    &catalog.authors,
+                    self.required_revision,
+                    observer,
+                )
+                .await?,
             ));
         }
         let incarnations: Vec<u64> = loaders

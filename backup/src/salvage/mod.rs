@@ -19,14 +19,19 @@ use quorate_raft::PageQuery;
 use quorate_raft::machine::transactions::Verdict;
 use quorate_raft::salvage::SalvagedReplica;
 use quorate_types::{
-    KeyInterval, Mode, NodeId, RangeId, Revision, key_at, keyspace_interval, position_of,
+    KeyInterval, KeyspaceId, Mode, NodeId, RangeId, Revision, key_at, keyspace_interval,
+    position_of,
 };
 
 use self::ancestry::ranges_holding;
 use self::data_dir::DataDir;
 use crate::cluster::with_retries;
 use crate::loader::{Loader, add_users, await_indexes, cap_replication};
+use crate::revision_lead::required_revision;
 use crate::{BackupError, Observer};
+
+/// How long lost nodes are assumed to have continued, if the clock cannot show it: one day.
+const LOST_TIME_MAX_MICROSECONDS: u64 = 86_400_000_000;
 
 /// The possible data loss in one range.
 #[derive(Clone, Debug)]
@@ -245,6 +250,7 @@ impl Salvage {
     pub async fn load(&self, admin: &Admin, observer: &dyn Observer) -> Result<(), BackupError> {
         let cluster =
             with_retries("reach the new cluster", || admin.survey(Default::default())).await?;
+        let required = required_revision(&cluster, self.newest_revision(), 0, observer);
         let catalog = self.catalog.saved();
         for keyspace in self.catalog.keyspaces() {
             if keyspace.is_being_restored() {
@@ -257,16 +263,26 @@ impl Salvage {
             let mut saved = keyspace.saved();
             saved.origin = "salvage".to_owned();
             cap_replication(&mut saved, cluster.nodes, observer);
-            let mut loader = Loader::begin(admin, &saved, &catalog.authors, observer).await?;
+            let mut loader =
+                Loader::begin(admin, &saved, &catalog.authors, required, observer).await?;
             let as_of = self.load_committed(keyspace, &mut loader).await?;
-            loader.skip_lost_revisions(as_of, cluster.now);
+            // With revisions in the future, the clock does not show for how long the lost nodes continued.
+            let lost_until = cluster
+                .now
+                .max(required.saturating_add(LOST_TIME_MAX_MICROSECONDS));
+            loader.skip_lost_revisions(as_of, lost_until);
             for range in keyspace
                 .ranges
                 .iter()
                 .filter(|_| keyspace.options.mode != Mode::Strong)
             {
-                self.load_eventual(keyspace, range, cluster.now.max(as_of + 1), &mut loader)
-                    .await?;
+                self.load_eventual(
+                    keyspace,
+                    range,
+                    cluster.now.max(required).max(as_of + 1),
+                    &mut loader,
+                )
+                .await?;
             }
             loader.finish().await?;
             await_indexes(admin, &saved, observer).await?;
@@ -274,6 +290,16 @@ impl Salvage {
         add_users(admin, &catalog, catalog.checks_rights)
             .await
             .map(drop)
+    }
+
+    /// The highest revision of the catalog and all keyspaces.
+    fn newest_revision(&self) -> u64 {
+        let ids = self.catalog.keyspaces().iter().map(|keyspace| keyspace.id);
+        let pieces = ids
+            .chain([KeyspaceId(0)])
+            .flat_map(|id| self.pieces(&keyspace_interval(id)));
+        let revisions = pieces.filter_map(|(_, replica)| Some(replica?.applied().revision.0));
+        revisions.max().unwrap_or(0)
     }
 
     /// Loads a keyspace's committed data. Returns the highest revision found.

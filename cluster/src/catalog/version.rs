@@ -45,6 +45,8 @@ pub const DISKS_VERSION: ClusterVersion = ClusterVersion(1);
 pub const TRANSACTIONS_VERSION: ClusterVersion = ClusterVersion(4);
 /// From this version on all nodes support users and roles.
 pub const ACCESS_VERSION: ClusterVersion = ClusterVersion(5);
+/// From this version on all nodes follow revisions that are ahead of the wall clock.
+pub const REVISION_LEAD_VERSION: ClusterVersion = ClusterVersion(10);
 
 /// From this version on all nodes compute the digests that backups are verified against.
 pub const BACKUP_DIGESTS_VERSION: ClusterVersion = ClusterVersion(9);

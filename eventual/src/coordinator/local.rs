@@ -1,9 +1,11 @@
 //! Plans a write and stores it at its coordinator. A retry reuses the deltas of its earlier attempt.
 
 use std::borrow::Cow;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::internal::Store;
+use quorate_types::ExpiryClock;
 use quorate_types::causal::{
     Actor, Context, Delta, Dot, Dots, KeyState, Limits, Part, PlannedDelta, Update, WriteContext,
     WriteError, WriteSource, missing_concurrent_deltas, narrow_contexts, plan,
@@ -101,8 +103,13 @@ impl LocalWriter<'_> {
                 .peer_writes
                 .find(request.range, self.placement, &request.key, it)
         });
-        let is_in_window =
-            || first_tried >= inner.started && inner.dedup.lock().is_in_window(first_tried);
+        let is_in_window = || {
+            first_tried
+                >= inner
+                    .started
+                    .saturating_add(inner.peers.expiry_clock().lead)
+                && inner.dedup.lock().is_in_window(first_tried)
+        };
         let stored = match elsewhere {
             Some(earlier) => record_of(earlier).and_then(|record| self.store_again(record, hold)),
             None if request.update.is_repeatable() || is_in_window() => self.store_new(hold),
@@ -142,6 +149,13 @@ impl LocalWriter<'_> {
         let own_view = (self.is_primary && is_ladder)
             .then(|| replica.key_state(&request.key))
             .transpose()?;
+        let now = request.timestamp;
+        // Only increments and deletes depend on which values have expired.
+        let lead = if has_amounts || request.update == Update::Delete {
+            inner.peers.expiry_clock().lead
+        } else {
+            Duration::ZERO
+        };
         let (mut planned_from, mut removal, mut fallback) = (None, None, self.fallback);
         let plan_deltas = |stored: &KeyState, actor, last| {
             let mut view = Cow::Borrowed(own_view.as_ref().unwrap_or(stored));
@@ -156,7 +170,14 @@ impl LocalWriter<'_> {
                 fallback = Some(Fallback::Retry);
             }
             let may_fold = has_amounts && !is_ladder && !inner.folds.is_deferred(&view, actor);
-            let mut planned = planned(request, placement, &view, &later, actor, last, may_fold)?;
+            let source = WriteSource {
+                seen: WriteContext::Coordinator,
+                // An increment folds the amounts of its actor, and the second one never has any.
+                actor: if may_fold { actor } else { Actor::MERGE },
+                now,
+                lead,
+            };
+            let mut planned = planned(request, placement, &view, &later, actor, last, source)?;
             let is_self_contained = self.make_self_contained(&mut planned, &view)?;
             if let Some(hold) = hold {
                 let dots = (last + 1..)
@@ -171,8 +192,9 @@ impl LocalWriter<'_> {
                         .add_undecided(&request.key, &amounts.map(|(dot, _)| dot).collect());
                 }
             }
-            removal = (request.update == Update::Delete)
-                .then(|| Removal::classify(placement.policy, &view, &planned, request.timestamp));
+            removal = (request.update == Update::Delete).then(|| {
+                Removal::classify(placement.policy, &view, &planned, ExpiryClock { now, lead })
+            });
             planned_from = (may_reach_log && placement.policy.is_typed() && !is_self_contained)
                 .then(|| view.into_owned());
             Ok(planned)
@@ -397,7 +419,7 @@ fn planned(
     later: &Dots,
     actor: Actor,
     last: u64,
-    may_fold: bool,
+    source: WriteSource<'_>,
 ) -> Result<Vec<PlannedDelta>, EventualError> {
     let limits = Limits::default();
     let session;
@@ -422,10 +444,7 @@ fn planned(
             WriteContext::Client(seen)
         }
     };
-    let now = request.timestamp;
-    // An increment folds the amounts of its actor, and this one never has any.
-    let actor = if may_fold { actor } else { Actor::MERGE };
-    let source = WriteSource { seen, actor, now };
+    let source = WriteSource { seen, ..source };
     Ok(plan(
         placement.policy,
         &limits,

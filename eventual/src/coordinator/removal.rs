@@ -2,7 +2,7 @@
 
 use quorate_types::causal::{Dot, Dots, KeyState, PlannedDelta, Reading, evaluate};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{ConflictPolicy, Timestamp};
+use quorate_types::{ConflictPolicy, ExpiryClock};
 
 /// The effect of a delete on the coordinator's view of the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,7 +21,7 @@ impl Removal {
         policy: ConflictPolicy,
         view: &KeyState,
         planned: &[PlannedDelta],
-        now: Timestamp,
+        now: ExpiryClock,
     ) -> Removal {
         let is_absent =
             |state: &KeyState| matches!(evaluate(policy, state, now), Ok(Reading::Absent));

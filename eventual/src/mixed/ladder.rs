@@ -151,6 +151,8 @@ impl LocalWriter<'_> {
             deltas: record.deltas.clone(),
             prerequisites: record.prerequisites.clone(),
             is_retry: request.is_retry,
+            // The leader sets it.
+            lead: 0,
         };
         let mut command = Command {
             operation: Some(Operation::Update(Box::new(update))),

@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_storage::engine::Change;
-use quorate_types::Timestamp;
-use quorate_types::causal::{Clock, Record, effective_expiries, expire, expire_whole_counters};
+use quorate_types::causal::{
+    Clock, Record, effective_expiries, effective_lifetimes, expire, expire_whole_counters,
+};
+use quorate_types::{ExpiryClock, Timestamp};
 
 use super::{META_CLOCK, META_COPY, META_FILLED, PURGE_ENTRIES, Replica, State, first_expiry};
 use crate::error::EventualError;
@@ -24,6 +26,17 @@ fn recheck_at(record: &Record, deadline: Timestamp) -> Option<Timestamp> {
     let latest = Timestamp(deadline.0.saturating_add(RECHECK_MICROSECONDS));
     let expiries = effective_expiries(record.live()).into_iter().flatten();
     expiries.chain([latest]).min()
+}
+
+/// Whether some values of a record expire by the revision time, and all of those have expired.
+fn is_due_by_revision_time(record: &Record, clock: ExpiryClock, whole_counters: bool) -> bool {
+    let mut due = if whole_counters {
+        effective_lifetimes(record.live())
+    } else {
+        record.live().map(|(_, value)| value.lifetime()).collect()
+    };
+    due.retain(|lifetime| lifetime.expiry.is_some_and(|at| at <= clock.now));
+    !due.is_empty() && due.into_iter().all(|lifetime| clock.has_expired(lifetime))
 }
 
 impl Replica {
@@ -76,7 +89,44 @@ impl Replica {
         if keys.is_empty() {
             return Ok(false);
         }
+        self.commit_expiry(&mut self.state.lock(), deadline, keys, whole_counters)
+    }
+
+    /// Like [`Replica::expire_batch`], for the values that were written ahead of the wall clock.
+    pub(crate) fn sweep_expired(
+        &self,
+        clock: ExpiryClock,
+        whole_counters: bool,
+    ) -> Result<bool, EventualError> {
+        if self.has_log() || !clock.has_lead() {
+            return Ok(false);
+        }
+        // Held throughout, so that no record gains an older value after its check.
         let mut state = self.state.lock();
+        let Some(from) = state.expiry_sweep.start_round() else {
+            return Ok(false);
+        };
+        let rows = self.expired_from(from, clock.now)?;
+        let next = rows
+            .last()
+            .map(|row| Bytes::from([&row[..], &[0]].concat()));
+        state.expiry_sweep.end_round(next);
+        let mut keys = Vec::new();
+        for key in rows.iter().map(RowKeys::key_of_expiry) {
+            if is_due_by_revision_time(&self.row(&key)?.record, clock, whole_counters) {
+                keys.push(key);
+            }
+        }
+        Ok(!keys.is_empty() && self.commit_expiry(&mut state, clock.now, keys, whole_counters)?)
+    }
+
+    fn commit_expiry(
+        &self,
+        state: &mut State,
+        deadline: Timestamp,
+        keys: Vec<Bytes>,
+        whole_counters: bool,
+    ) -> Result<bool, EventualError> {
         let index = state.index;
         metrics::counter!("quorate_keys_expired_total").increment(keys.len() as u64);
         let step = Step::Expire {
@@ -84,7 +134,7 @@ impl Replica {
             keys,
             whole_counters,
         };
-        drop(self.commit(&mut state, &step)?);
+        drop(self.commit(state, &step)?);
         Ok(state.index > index)
     }
 

@@ -10,6 +10,7 @@ use quorate_storage::engine::{Engine, Position};
 use quorate_storage::log::{LogId, NodeLog};
 use quorate_types::RangeId;
 use quorate_types::causal::{Actor, Clock, Record, UnsettledKeys};
+use quorate_types::expiry_clock::ExpirySweep;
 
 use super::append_buffer::AppendBuffer;
 use super::dot_counter::DotCounter;
@@ -75,6 +76,7 @@ impl Replica {
             committed_state,
             has_inherited: AtomicBool::new(false),
             state: DiskMutex::new(State {
+                expiry_sweep: ExpirySweep::default(),
                 clock,
                 count: DotCounter::new(counter),
                 index: table.durable().map_or(0, |position| position.index),

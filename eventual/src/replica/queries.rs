@@ -294,9 +294,21 @@ impl Replica {
 
     /// Some rows of the expiry index that are due at `deadline`.
     pub(super) fn expired(&self, deadline: Timestamp) -> Result<Vec<Bytes>, EventualError> {
+        self.expired_from(Bytes::new(), deadline)
+    }
+
+    /// Like [`Replica::expired`], starting at the row `from`.
+    pub(super) fn expired_from(
+        &self,
+        from: Bytes,
+        deadline: Timestamp,
+    ) -> Result<Vec<Bytes>, EventualError> {
         let (start, end) = self.rows.expired(deadline);
+        if from >= end {
+            return Ok(Vec::new());
+        }
         let page = self.table.scan(&ScanRequest {
-            start,
+            start: start.max(from),
             end,
             reverse: false,
             at: None,

@@ -172,7 +172,7 @@ impl Gateway {
             .take(LOGGED_PERMISSIONS_MAX)
             .map(format_permission);
         let line = json!({
-            "at": self.node().now().to_rfc3339(),
+            "at": self.node().wall_clock().to_rfc3339(),
             "user": details.user,
             "by": principal.auth_method(),
             "from": principal.address.map(|from| from.to_string()),

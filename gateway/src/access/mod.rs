@@ -322,7 +322,7 @@ impl Gateway {
         access: &'a AccessView,
         principal: &Principal,
     ) -> Result<&'a User, AccessError> {
-        let now = self.node().now();
+        let now = self.node().wall_clock();
         let claim = match &principal.credential {
             Credential::Process | Credential::Anonymous => Claim::Anonymous,
             Credential::Delegated(name) => Claim::Verified(name),

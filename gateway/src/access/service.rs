@@ -94,7 +94,7 @@ impl Gateway {
             principal.record_refusal(&error);
             return Err(error);
         };
-        let expires_at = expiry_after(self.node().now(), SESSION_LIFETIME);
+        let expires_at = expiry_after(self.node().wall_clock(), SESSION_LIFETIME);
         let session = Session {
             user,
             generation: account.generation(),
@@ -352,7 +352,7 @@ impl Access for AccessService {
             let problem = "a token is valid for at most 3660 days";
             return Err(GatewayError::field("valid_for_ms", problem).into());
         }
-        let now = self.0.node().now();
+        let now = self.0.node().wall_clock();
         let new_token = NewToken::generate(|| self.0.node().random());
         let token = v1::AccessToken {
             id: new_token.id,
@@ -363,7 +363,8 @@ impl Access for AccessService {
             user: user.clone(),
             token: token.clone(),
             hash: hash(&new_token.text),
-            now,
+            // The tokens that have expired by then are deleted.
+            now: self.0.node().expiry_clock().wall(),
         };
         self.0.change_access(deadline, &change).await?;
         Ok(Response::new(v1::CreateTokenResponse {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_eventual::staleness::{ReplicaMeasurements, visible_after};
 use quorate_proto::v1;
-use quorate_types::{Mode, NodeId, RangeId, Timestamp, per_mille};
+use quorate_types::{Mode, NodeId, RangeId, per_mille};
 
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
@@ -403,10 +403,7 @@ impl Gateway {
             replicas.iter().map(holder).collect()
         };
         let group = self.node().group(range);
-        let age = group.as_ref().map(|group| {
-            let closed = Timestamp(group.closed().0);
-            self.node().now().saturating_duration_since(closed) + group.clock_uncertainty()
-        });
+        let age = group.as_ref().and_then(|group| group.age_bound());
         let holders = self.eventual().measurements(range);
         let holders: Vec<ReplicaMeasurements> =
             holders.unwrap_or_else(|_| without_eventual_store());

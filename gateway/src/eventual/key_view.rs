@@ -19,7 +19,7 @@ use quorate_types::causal::{
     part_expiries,
 };
 use quorate_types::limits::RESPONSE_MAX_BYTES;
-use quorate_types::{Mode, RangeId, Timestamp};
+use quorate_types::{ExpiryClock, Mode, RangeId};
 
 use crate::eventual::typed;
 use crate::gateway::Gateway;
@@ -238,7 +238,7 @@ impl Gateway {
         range: RangeId,
         mut live: impl Iterator<Item = &'a (Dot, Value)>,
     ) -> ContextSource {
-        let now = LazyCell::new(|| self.node().now());
+        let now = LazyCell::new(|| self.node().expiry_clock());
         let visible = live.find(|(_, value)| value.expiry.is_none() || value.is_visible(*now));
         ContextSource {
             range,
@@ -265,7 +265,7 @@ impl Gateway {
         key_ref: &KeyRef<'_>,
         version: Option<Version>,
     ) -> Result<KeyView, GatewayError> {
-        self.version_view_at(key_ref, version, self.node().now())
+        self.version_view_at(key_ref, version, self.node().expiry_clock())
     }
 
     /// Like `version_view`, evaluated at the time `now`.
@@ -273,7 +273,7 @@ impl Gateway {
         &self,
         key_ref: &KeyRef<'_>,
         version: Option<Version>,
-        now: Timestamp,
+        now: ExpiryClock,
     ) -> Result<KeyView, GatewayError> {
         let Some(version) = version else {
             return Ok(KeyView::default());
@@ -303,14 +303,14 @@ impl Gateway {
         key_ref: &KeyRef<'_>,
         state: &KeyState,
     ) -> Result<KeyView, GatewayError> {
-        self.key_view_at(key_ref, state, self.node().now())
+        self.key_view_at(key_ref, state, self.node().expiry_clock())
     }
 
     fn key_view_at(
         &self,
         key_ref: &KeyRef<'_>,
         state: &KeyState,
-        now: Timestamp,
+        now: ExpiryClock,
     ) -> Result<KeyView, GatewayError> {
         let policy = key_ref.keyspace.options.conflict;
         let state = planted_bugs::returned_state(policy, state);

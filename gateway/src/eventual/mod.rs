@@ -372,7 +372,7 @@ impl Gateway {
         if is_conflict_free || state.live().len() <= 1 {
             return 0;
         }
-        let reading = quorate_types::causal::evaluate(policy, state, self.node().now());
+        let reading = quorate_types::causal::evaluate(policy, state, self.node().expiry_clock());
         reading.map_or(0, |reading| reading.siblings().saturating_sub(1))
     }
 
@@ -534,7 +534,7 @@ impl Gateway {
         state: &KeyState,
     ) -> Result<Option<v1::TypedValue>, GatewayError> {
         let policy = keyspace.options.conflict;
-        let reading = quorate_types::causal::evaluate(policy, state, self.node().now());
+        let reading = quorate_types::causal::evaluate(policy, state, self.node().expiry_clock());
         let typed = typed::value(&reading.map_err(EventualError::from)?);
         // The write has succeeded, and a key that exceeds a message must not make it look failed.
         Ok(typed.filter(|typed| prost::Message::encoded_len(typed) <= RESPONSE_MAX_BYTES))

@@ -81,7 +81,8 @@ impl Gateway {
         let Some((_, user_key)) = decoded else {
             return Err(GatewayError::internal("failed to decode a stored key"));
         };
-        let reading = quorate_types::causal::evaluate(options.conflict, state, self.node().now());
+        let reading =
+            quorate_types::causal::evaluate(options.conflict, state, self.node().expiry_clock());
         let reading = reading.map_err(EventualError::from)?;
         let mut row = typed::values(&user_key, &reading).into_iter().next();
         if let Some(row) = &mut row {

@@ -26,7 +26,9 @@ use quorate_raft::machine::{Applied, ApplyOutcome, ApplyRefusal};
 use quorate_raft::{EventualHandler, EventualResponder, Group, RaftNode};
 use quorate_storage::engine::{IndexPage, IndexRequest, RangeTable, ScanRequest};
 use quorate_types::causal::{Delta, Dots, KeyState};
-use quorate_types::{ConflictPolicy, Mode, NodeId, RangeId, Revision, Ring, Task, Timestamp};
+use quorate_types::{
+    ConflictPolicy, ExpiryClock, Mode, NodeId, RangeId, Revision, Ring, Task, Timestamp,
+};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::RwLock;
 
@@ -130,7 +132,11 @@ impl Peers for RaftPeers {
     }
 
     fn now(&self) -> Timestamp {
-        self.0.now()
+        self.0.expiry_clock().wall()
+    }
+
+    fn expiry_clock(&self) -> ExpiryClock {
+        self.0.expiry_clock()
     }
 
     fn clock_is_sound(&self) -> bool {

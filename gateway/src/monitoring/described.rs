@@ -53,6 +53,11 @@ pub(super) const METRICS: &[(Kind, &str, &str)] = &[
         "Offset of this node's clock from most other nodes; positive if it is ahead.",
     ),
     (
+        Gauge,
+        "quorate_revision_lead_seconds",
+        "How far revisions are ahead of the clock; 0 unless a clock was wrong.",
+    ),
+    (
         Counter,
         "quorate_conflicts_made_total",
         "Eventual writes whose response reported concurrent values, by keyspace.",

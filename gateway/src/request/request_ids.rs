@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_proto::internal::{Command, command};
 use quorate_proto::v1;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
-use quorate_types::{ClientId, RangeId, RequestHandle, RequestId, Timestamp};
+use quorate_types::{ClientId, ExpiryClock, RangeId, RequestHandle, RequestId, Timestamp};
 
 /// The number of client IDs that one gateway uses; a power of two.
 const CLIENT_IDS: u64 = 16;
@@ -34,8 +34,15 @@ impl WriteId {
     /// The ID that a client has sent. Its `first_tried` is replaced if it contradicts this node's clock. A time
     /// that is too early only makes a retry more cautious. One in the future would raise the floor of the
     /// deduplication window above other clients' writes.
-    pub(crate) fn from_wire(id: &v1::RequestId, now: Timestamp) -> WriteId {
-        let claimed = Timestamp(id.first_tried);
+    pub(crate) fn from_wire(id: &v1::RequestId, clock: ExpiryClock) -> WriteId {
+        let (now, mut claimed) = (clock.now, Timestamp(id.first_tried));
+        // A client may send its wall-clock time, or a revision that it has seen.
+        if claimed != Timestamp::ZERO
+            && clock.has_lead()
+            && claimed <= clock.wall().saturating_add(CLOCK_OFFSET_MAX)
+        {
+            claimed = claimed.saturating_add(clock.lead);
+        }
         let latest = Timestamp(now.0.saturating_sub(id.retry_age_us.unwrap_or(0)));
         let is_ahead = claimed > latest.saturating_add(CLOCK_OFFSET_MAX);
         let earliest = latest.saturating_sub(TRANSIT_MAX);
@@ -157,7 +164,7 @@ mod tests {
                 retry_age_us: age_ms.map(|ms| ms * 1_000),
             };
             assert_eq!(
-                WriteId::from_wire(&id, now).first_tried,
+                WriteId::from_wire(&id, now.into()).first_tried,
                 Timestamp::from_millis(expected_ms),
                 "{id:?}"
             );

@@ -136,7 +136,7 @@ impl Gateway {
                 .map_err(AttemptError::Rejected)?;
             return Err(error.into());
         }
-        let staleness = Some(self.age_bound(group, at));
+        let staleness = group.age_bound_at(at);
         Ok(ReadSnapshot {
             at: Some(at),
             revision: at,
@@ -189,6 +189,13 @@ impl Gateway {
             }
             return Ok(snapshot);
         }
+        if group.age_bound_at(group.closed()).is_none() {
+            // After a wrong clock, revisions show no age. The following reads count from this confirmation.
+            let started = Instant::now();
+            let snapshot = self.confirm_read(group, None, timing, deadline).await?;
+            group.record_confirmation(started);
+            return Ok(snapshot);
+        }
         // Advance to half of the allowed age, so that the following reads need not ask again.
         let target = Revision(now.saturating_sub(allowed / 2).0);
         let limit = deadline.min(Instant::now() + group.scaled_timeout(CATCH_UP_TIMEOUT));
@@ -225,14 +232,9 @@ impl Gateway {
         range.is_some_and(|(_, range)| !has_majority(range, &self.unreachable_replicas(range)))
     }
 
-    /// An upper bound on the age of the state at `closed`, on any node's clock.
-    fn age_bound(&self, group: &Group, closed: Revision) -> Duration {
-        age_of(self.node().now(), closed) + group.clock_uncertainty()
-    }
-
     /// The newest local state: a prefix of the log that includes everything up to the closed timestamp.
     pub(crate) fn newest_snapshot(&self, group: &Group, timing: Timing) -> ReadSnapshot {
-        let staleness = Some(self.age_bound(group, group.closed()));
+        let staleness = group.age_bound();
         ReadSnapshot {
             at: None,
             revision: group.applied_revision(),

@@ -281,7 +281,7 @@ impl Gateway {
             ReadLevel::Bounded(age) => {
                 // Each range was fresh enough when asked, but those asked first may no longer be.
                 let now = self.node().now();
-                let allowed = age.saturating_sub(self.node().clock_uncertainty());
+                let allowed = age.saturating_sub(self.node().clock_uncertainty().unwrap_or(age));
                 if allowed.is_zero() {
                     // No clock can show that an older state is fresh enough.
                     return Ok(Some(newest.max(oldest)));

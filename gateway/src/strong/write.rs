@@ -103,7 +103,7 @@ impl Gateway {
             return Ok(self.request_ids().next(self.node().clock()));
         };
         validate::request_id(id)?;
-        Ok(WriteId::from_wire(id, self.node().now()))
+        Ok(WriteId::from_wire(id, self.node().expiry_clock()))
     }
 
     /// Validates the level of a write, and shortens its deadline to the level's budget.

@@ -503,7 +503,11 @@ impl Gateway {
                 };
                 // Evaluate it at its commit time, even if values have expired since.
                 let view = self
-                    .version_view_at(&key_ref, Some(version), Timestamp(revision.0))?
+                    .version_view_at(
+                        &key_ref,
+                        Some(version),
+                        self.node().expiry_clock().rewound_to(revision.into()),
+                    )?
                     .truncate_for_event();
                 let mut entry = view.entry.unwrap_or_else(|| v1::KeyValue {
                     key: user_key.clone(),

@@ -110,7 +110,7 @@ pub struct RangeMachine {
     on_end: Option<EndHook>,
     /// `None` if the replica does not serve requests.
     pub(crate) lease_wait: Option<LeaseWait>,
-    /// For planted bugs: the node's clock.
+    /// The node's clock, which observes the applied revisions.
     clock: Option<Arc<NodeClock>>,
     /// For planted bugs: entries applied since this start.
     applied_since_start: usize,
@@ -194,8 +194,9 @@ impl RangeMachine {
         Ok(())
     }
 
-    /// Only for planted bugs: correct apply logic depends on the log, never on a clock.
+    /// Reports revisions to the clock from now on. Only planted bugs read it: apply depends on the log alone.
     pub(crate) fn set_clock(&mut self, clock: &Arc<NodeClock>) {
+        clock.observe_revision(self.shared.machine.lock().closed().into());
         self.clock = Some(clock.clone());
     }
 
@@ -263,6 +264,9 @@ impl RangeMachine {
     /// `changed_index`: as in [`AppliedState`]; `None`: the last applied entry may have changed a key.
     fn publish_with(&self, changed_index: Option<u64>) {
         let machine = self.shared.machine.lock();
+        if let Some(clock) = &self.clock {
+            clock.observe_revision(machine.closed().into());
+        }
         let (term, index) = self
             .applied
             .as_ref()

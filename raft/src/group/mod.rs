@@ -6,6 +6,7 @@ pub(crate) mod claims;
 mod closed_timestamp;
 pub(crate) mod committed_view;
 pub(crate) mod delegated_snapshots;
+pub(crate) mod expired_values;
 mod faulty_leases;
 mod filling;
 mod flush_ahead;
@@ -22,6 +23,7 @@ pub(crate) mod read_index;
 pub(crate) mod read_lease;
 pub(crate) mod rebalance_state;
 pub(crate) mod reservations;
+mod revision_time;
 mod timers;
 pub(crate) mod write_gate;
 
@@ -199,6 +201,8 @@ pub struct Group {
     pub(crate) gate: WriteGate,
     /// The revision that the background task closes next; `None`: no such task is running.
     pub(crate) next_to_close: Mutex<Option<Revision>>,
+    /// See [`Group::record_confirmation`].
+    pub(crate) confirmed_at: Mutex<Option<Instant>>,
     /// Caches [`Group::has_applied_own_addition`].
     pub(crate) is_addition_applied: AtomicBool,
     /// The leader's commit index when this replica was still empty; see [`Group::is_filling`].
@@ -382,8 +386,7 @@ impl Group {
         let started = Instant::now();
         self.wake();
         self.load.count_command(command.operation.as_ref());
-        // The caller may have set a minimum revision.
-        command.proposed = command.proposed.max(self.clock.tick().0);
+        self.set_time(&mut command);
         // Encode before creating the future, so that it holds only the encoded bytes.
         let bytes = CommandBytes::encode(&command);
         let is_throttled = self.range != RangeId::META && is_throttled(command.operation.as_ref());

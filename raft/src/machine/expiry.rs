@@ -51,6 +51,16 @@ impl ExpiryIndex {
             .collect()
     }
 
+    /// The entries from `start` on that expire at or before `end`, soonest first.
+    pub fn between(
+        &self,
+        start: (u64, Bytes),
+        end: u64,
+    ) -> impl DoubleEndedIterator<Item = &(u64, Bytes)> {
+        let end = (end.saturating_add(1), Bytes::new());
+        self.due.range(start.min(end.clone())..end)
+    }
+
     /// The soonest expiry.
     pub fn next(&self) -> Option<u64> {
         self.due.first().map(|(at, _)| *at)

@@ -1,12 +1,14 @@
 //! Applies `Update` entries: linearizable updates of counters, sets and maps, and the attempts of ladders. The
 //! rules are in [`quorate_types::causal::CommittedState::write`].
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_proto::changes;
 use quorate_proto::internal::Update;
 use quorate_storage::engine::EngineError;
 use quorate_types::causal::{Delta, Dots, LadderDeltas, LogWrite, Part, Update as Change};
-use quorate_types::{Revision, Timestamp};
+use quorate_types::{ExpiryClock, Revision, Timestamp};
 
 use super::{ApplyOutcome, ApplyRefusal, Machine, Results, Store, live_values};
 
@@ -22,6 +24,10 @@ impl Machine {
         // The gateway has validated the entry. An invalid one is ignored on all replicas alike.
         let Some(write) = decode(&update, first) else {
             return Ok(ApplyOutcome::Nothing);
+        };
+        let now = ExpiryClock {
+            now: first.into(),
+            lead: write.lead,
         };
         let key = update.key;
         let before = live_values(&key, store.get(&key)?)?;
@@ -47,9 +53,7 @@ impl Machine {
             }
             self.write_live_values(after.revision, key, &after.live, store)?;
         }
-        let existed = before
-            .iter()
-            .any(|(_, value)| value.is_visible(Timestamp(first.0)));
+        let existed = before.iter().any(|(_, value)| value.is_visible(now));
         let replaced = whole_key.unwrap_or_else(|| {
             let is_gone = |dot| {
                 after
@@ -98,6 +102,7 @@ fn decode(update: &Update, at: Revision) -> Option<LogWrite> {
             .transpose()
             .ok()?,
         expiry: (update.ttl > 0).then(|| Timestamp(at.0.saturating_add(update.ttl))),
+        lead: Duration::from_micros(update.lead),
         ladder: (!ladder.deltas.is_empty()).then_some(ladder),
     })
 }

@@ -563,6 +563,7 @@ impl Inner {
         wire::NodeBeat {
             // Read after `held`, so that it lies within the round trip that the peer measures.
             clock: self.clock.local_now().0,
+            revision_floor: self.clock.revision_floor().0,
             sent: self.heartbeat_time(),
             echo,
             held: u64::try_from(held.as_micros()).unwrap_or(u64::MAX),
@@ -598,6 +599,10 @@ impl Inner {
         let not_before = self.record_round_trip(from, heartbeat);
         self.clock
             .record_heartbeat(from, Timestamp(heartbeat.clock), not_before);
+        if heartbeat.cluster == self.catalog.borrow().cluster_id() {
+            self.clock
+                .observe_revision(Timestamp(heartbeat.revision_floor));
+        }
         let was_heard = self.inbound.is_alive(from);
         self.inbound.reports.record(from, heartbeat);
         if self.inbound.record_heartbeat(from) {

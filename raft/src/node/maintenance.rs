@@ -7,20 +7,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_cluster::catalog::CatalogView;
-use quorate_cluster::clock_offsets::ClockEstimate;
 use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
 use quorate_cluster::replica_ids::node_of;
 use quorate_cluster::transport::Class;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
-use quorate_proto::internal::{Command, Expire, command, expire};
-use quorate_types::{NodeId, RangeId, Revision, Task, Timestamp};
+use quorate_proto::internal::{Command, Expire, command};
+use quorate_types::{ExpiryClock, NodeId, RangeId, Revision, Task};
 use tokio::time::Instant;
 
 use crate::consensus::pace;
 use crate::group::Group;
+use crate::group::expired_values::IndexSweep;
 use crate::node::Inner;
-use crate::node::alarms::AlarmSubject;
+use crate::node::clock::ClockMonitor;
 use crate::node::log_compaction::LogSize;
 use crate::node::write_pauses::WritePauses;
 
@@ -33,15 +33,13 @@ const PEER_GAUGES: [&str; 4] = [
     "quorate_peer_round_trip_seconds",
     "quorate_peer_steady",
 ];
-/// Heartbeats for which the clock must be far off before an alarm is raised.
-const HEARTBEATS_BEFORE_CLOCK_ALARM: u64 = 30;
 /// Missed heartbeats after which a peer is logged as unreachable.
 const HEARTBEATS_BEFORE_WARNING: u64 = 20;
 /// Interval between checks of the lease timers.
 const LEASE_INTERVAL: Duration = Duration::from_millis(200);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum keys expired per entry.
-const EXPIRE_KEYS_MAX: usize = 1_000;
+/// While revisions have a lead, the meta range logs the revision time this often. A restart resumes from there.
+const LEAD_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum advance of the floor that triggers garbage collection, in microseconds.
 const COLLECT_STEP_MICROSECONDS: u64 = 10_000_000;
 /// Groups with a longer round-trip time to their nearest majority do not normally quiesce.
@@ -63,6 +61,7 @@ struct GroupActivity {
     /// The quiesce message sent in the last round, to be repeated once.
     quiesce: Option<wire::Quiesce>,
     pauses: WritePauses,
+    sweep: IndexSweep,
 }
 
 impl Inner {
@@ -82,11 +81,11 @@ impl Inner {
     async fn heartbeat_loop(self: Arc<Self>) {
         let mut missed_heartbeats: BTreeMap<NodeId, u64> = BTreeMap::new();
         let mut heartbeats: u64 = 0;
-        let mut skewed_heartbeats = 0;
+        let mut clock_monitor = ClockMonitor::default();
         let mut gauged_peers = Vec::new();
         loop {
             let peers = self.peers();
-            skewed_heartbeats = self.check_clock(&peers, skewed_heartbeats);
+            clock_monitor.check(&self);
             self.update_routes(&peers);
             for peer in peers {
                 let heartbeat = self.heartbeat_for(peer);
@@ -175,24 +174,6 @@ impl Inner {
         let majority = pace::nearest_majority(awaited);
         let heartbeat = Duration::from_millis(self.options.heartbeat_ms);
         group.pace.update(majority, farthest_alive, heartbeat);
-    }
-
-    /// Raises an alarm if this node's clock stays far from its peers' clocks. `skewed_heartbeats` is the
-    /// number of heartbeats for which it has been off. Returns the updated count.
-    fn check_clock(&self, peers: &[NodeId], skewed_heartbeats: u64) -> u64 {
-        let verdict = self.clock.refresh(peers);
-        metrics::gauge!("quorate_clock_offset_seconds").set(-verdict.to_median as f64 / 1e6);
-        if !verdict.is_alarming() {
-            self.alarms.clear(AlarmSubject::Clock);
-            return 0;
-        }
-        if skewed_heartbeats >= HEARTBEATS_BEFORE_CLOCK_ALARM
-            && !self.alarms.is_raised(AlarmSubject::Clock)
-        {
-            let text = clock_alarm(self.node, verdict);
-            self.alarms.raise(AlarmSubject::Clock, text);
-        }
-        skewed_heartbeats + 1
     }
 
     /// Updates the gauges of the peers that are expected to run, and lists them in `gauged`. The exporter
@@ -325,12 +306,14 @@ impl Inner {
             snapshot: 0,
             quiesce: None,
             pauses: WritePauses::default(),
+            sweep: IndexSweep::default(),
         };
         let known = activity.entry(group.range).or_insert_with(fresh);
         if known.use_count != use_count || known.applied != applied {
             *known = GroupActivity {
                 snapshot: known.snapshot,
                 pauses: std::mem::take(&mut known.pauses),
+                sweep: std::mem::take(&mut known.sweep),
                 ..fresh()
             };
         }
@@ -351,9 +334,15 @@ impl Inner {
         let history = group.shared.machine.lock().options().history;
         known.pauses.record(at.last_change, history);
         if group.is_leader() {
-            if let Some(now) = self.clock.conservative_now(!self.peers().is_empty()) {
-                self.expire(group, now);
+            if let Some(now) = self.clock.conservative_now(!self.clock_peers().is_empty()) {
+                self.expire(group, now, &mut known.sweep);
                 self.advance_gc_floor(group, now, &known.pauses);
+                if group.range == RangeId::META
+                    && now.has_lead()
+                    && at.closed.0 < now.now.saturating_sub(LEAD_CHECKPOINT_INTERVAL).0
+                {
+                    self.propose_in_background(group, command::Operation::Ceiling(now.now.0));
+                }
             }
             if known.since.elapsed() >= self.options.quiesce_after {
                 self.quiesce_or_slow_down(group, known);
@@ -365,39 +354,29 @@ impl Inner {
 
     /// Proposes deleting values that have expired according to a majority of clocks. Apply checks again,
     /// against the entry's revision.
-    fn expire(&self, group: &Arc<Group>, now: Timestamp) {
-        let due = group
-            .shared
-            .machine
-            .lock()
-            .expiry()
-            .due(now.0, EXPIRE_KEYS_MAX);
-        if due.is_empty() {
+    fn expire(&self, group: &Arc<Group>, clock: ExpiryClock, sweep: &mut IndexSweep) {
+        let soonest = group.shared.machine.lock().expiry().next();
+        if soonest.is_none_or(|at| at > clock.now.0) {
             return;
         }
-        let items = due.into_iter().map(|(at, key)| {
-            let current = group.shared.table.get(&key).ok().flatten();
-            let matching = current.filter(|v| v.expiry == Some(at));
-            expire::Item {
-                key,
-                revision: matching.map_or(0, |v| v.revision),
-                at,
-            }
-        });
         let view = self.catalog.borrow().clone();
         let Some((keyspace, _)) = view.range(group.range) else {
             // Without the policy, a counter could lose some of its amounts.
             return;
         };
-        let operation = command::Operation::Expire(Expire {
-            items: items.collect(),
-            whole_counters: view.expires_whole_counters(keyspace.options.conflict),
-        });
-        self.propose_in_background(group, operation);
+        let whole_counters = view.expires_whole_counters(keyspace.options.conflict);
+        let items = group.expired_values(clock, whole_counters, sweep);
+        if !items.is_empty() {
+            let operation = command::Operation::Expire(Expire {
+                items,
+                whole_counters,
+            });
+            self.propose_in_background(group, operation);
+        }
     }
 
     /// Advances the MVCC garbage collection floor.
-    fn advance_gc_floor(&self, group: &Arc<Group>, now: Timestamp, pauses: &WritePauses) {
+    fn advance_gc_floor(&self, group: &Arc<Group>, clock: ExpiryClock, pauses: &WritePauses) {
         let at = group.applied();
         let machine = group.shared.machine.lock();
         // In etcd keyspaces, clients control compaction.
@@ -406,13 +385,18 @@ impl Inner {
         }
         let history = machine.options().history;
         drop(machine);
-        let oldest = pauses.floor(Revision(now.0.saturating_sub(history)));
+        let oldest = pauses.floor(Revision(clock.now.0.saturating_sub(history)));
         // No version is superseded after the last change, so an idle range is collected only once.
         let mut floor = oldest.min(at.last_change);
+        let wall = clock.wall();
+        if floor.0 <= wall.0 {
+            // A leap of the revision time does not age the history before it.
+            floor = floor.min(Revision(wall.0.saturating_sub(history)));
+        }
         let view = self.catalog.borrow().clone();
         if floor > at.floor
             && let Some((keyspace, _)) = view.range(group.range)
-            && let Some(kept) = view.retained_from(keyspace, now)
+            && let Some(kept) = view.retained_from(keyspace, wall)
         {
             floor = floor.min(kept);
         }
@@ -456,25 +440,5 @@ impl Inner {
             self.send_quiesce(group, quiesce);
             activity.quiesce = Some(quiesce);
         }
-    }
-}
-
-/// The alarm message for a clock that is far from its peers' clocks.
-fn clock_alarm(node: NodeId, verdict: ClockEstimate) -> String {
-    let seconds = |micros: i64| micros.unsigned_abs() as f64 / 1e6;
-    let undecided = seconds(verdict.disagreement);
-    match verdict.correction {
-        0 => format!(
-            "node clocks are {undecided:.1} s apart and no majority agrees on the time; \
-             the clocks that are ahead are not used for expiry"
-        ),
-        ahead if ahead < 0 => format!(
-            "the clock of node {node} is {:.1} s ahead of the majority and is ignored; correct the clock",
-            seconds(ahead)
-        ),
-        behind => format!(
-            "the clock of node {node} is {:.1} s behind the majority and is ignored; correct the clock",
-            seconds(behind)
-        ),
     }
 }

@@ -5,6 +5,7 @@ pub(crate) mod alarms;
 pub(crate) mod bootstrap;
 mod catalog_copies;
 pub(crate) mod checksummed_file;
+mod clock;
 mod connectivity;
 mod consistency_check;
 mod disk_stall;
@@ -48,7 +49,7 @@ use quorate_storage::disk::Disk;
 use quorate_storage::engine::{Engine, EngineError};
 use quorate_storage::log::NodeLog;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{KeyInterval, NodeId, RangeId, Timestamp};
+use quorate_types::{KeyInterval, NodeId, RangeId};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -461,16 +462,6 @@ impl RaftNode {
             .await
     }
 
-    /// A hybrid logical clock timestamp, greater than all earlier ones from this node.
-    pub fn clock(&self) -> Timestamp {
-        self.inner.clock.tick()
-    }
-
-    /// The wall clock.
-    pub fn now(&self) -> Timestamp {
-        self.inner.clock.now()
-    }
-
     /// 64 random bits from the node's RNG.
     pub fn random(&self) -> u64 {
         self.inner.env.randomness.next()
@@ -733,6 +724,7 @@ impl Inner {
                 crate::group::new_quotas::if_limited(&self.range_options(view, keyspace))
             })),
             next_to_close: Mutex::default(),
+            confirmed_at: Mutex::default(),
             request_origins: RequestOrigins::default(),
             delegated_transfers: DelegatedTransfers::default(),
             replication,

@@ -655,7 +655,9 @@ impl Inner {
             .settings
             .get(SETTING_WINDOW)
             .and_then(|w| w.parse().ok());
-        let is_kept = view.retained_from(keyspace, self.clock.now()).is_some();
+        let is_kept = view
+            .retained_from(keyspace, self.clock.expiry_clock().wall())
+            .is_some();
         let history = keyspace.options.history.as_micros().max(is_kept.into());
         let mut options = RangeOptions {
             history: u64::try_from(history).unwrap_or(u64::MAX),

@@ -124,9 +124,11 @@ impl RaftNode {
         self.inner.clock.offset_of(node)
     }
 
-    /// As [`crate::Group::clock_uncertainty`], for a range whose leader is not known.
-    pub fn clock_uncertainty(&self) -> Duration {
-        self.inner.clock.uncertainty(None)
+    /// As [`crate::Group::clock_uncertainty`], for a range whose leader is not known. `None` if a wrong clock
+    /// makes it impossible to derive ages from revisions.
+    pub fn clock_uncertainty(&self) -> Option<Duration> {
+        let clock = &self.inner.clock;
+        clock.age_of(clock.now()).map(|_| clock.uncertainty(None))
     }
 }
 

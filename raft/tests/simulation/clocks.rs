@@ -189,6 +189,48 @@ fn faster_of_two_clocks_expires_nothing() {
     });
 }
 
+/// The third clock would outvote the wrong one, but its node is down.
+#[test]
+fn leader_that_starts_ahead_while_a_node_is_down_moves_no_revision() {
+    run(0, Settings::default(), async |world| {
+        let before = put(&world, "before").await;
+        let leader = world.await_leader().await;
+        world.kill((leader + 2) % 3);
+        let wrong = lead_with_a_wrong_clock(&world, HOUR_MICROSECONDS).await;
+        let after = put(&world, "after").await;
+        tokio::time::sleep(TTL / 2).await;
+        check_range(&world, wrong);
+        assert_eq!(replicas_with_key(&world, &before), 2);
+        await_expiry(&world, &after, TTL).await;
+    });
+}
+
+/// A sleeping machine looks like a jump of all clocks.
+#[test]
+fn revisions_and_expiry_follow_the_clocks_after_a_sleep_or_a_shutdown() {
+    for is_stopped in [false, true] {
+        run(0, Settings::default(), async move |world| {
+            let key = put(&world, "before").await;
+            for node in world.all() {
+                if is_stopped {
+                    world.kill(node);
+                }
+                world.clock(node).set_offset(30 * 24 * HOUR_MICROSECONDS);
+            }
+            for node in world.all().filter(|_| is_stopped) {
+                world.restart(node).await.unwrap();
+            }
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            put(&world, "after").await;
+            assert_eq!(replicas_with_key(&world, &key), 0);
+            let leader = world.await_leader().await;
+            let revision = world.group(leader).unwrap().applied_revision();
+            assert!(revision.0.abs_diff(world.clock(leader).now().0) < OFFSET_MAX_MICROSECONDS);
+            assert_eq!(alarm_text(&world, leader).await, "");
+        });
+    }
+}
+
 /// A single node can only use its own clock.
 #[test]
 fn single_node_uses_its_own_clock() {

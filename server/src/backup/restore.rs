@@ -9,6 +9,7 @@ use quorate_cluster::access::change::with_users_restored;
 use quorate_cluster::catalog::{CatalogView, KeyspaceView};
 use quorate_cluster::restores::{Restore, with_restore, with_restore_started};
 use quorate_cluster::splits::set_splitting;
+use quorate_cluster::version::REVISION_LEAD_VERSION;
 use quorate_gateway::Gateway;
 use quorate_gateway::admin::keyspaces::splitting;
 use quorate_gateway::request::errors::GatewayError;
@@ -25,6 +26,9 @@ use super::find_keyspace;
 use crate::backup::replica::backup_on_any_replica;
 use crate::backup::save;
 
+/// The highest revision that a restore advances the cluster to. JSON numbers are exact up to here.
+const RESTORED_REVISION_MAX: Revision = Revision(1 << 53);
+
 /// Creates the keyspace to restore into. Fails with `KEYSPACE_EXISTS` if one with this name has keys.
 pub(super) async fn begin_restore(
     gateway: &Gateway,
@@ -38,6 +42,18 @@ pub(super) async fn begin_restore(
         .confirmed_catalog(deadline)
         .await
         .ok_or(GatewayError::CatalogUnknown)?;
+    let newest = Revision(request.newest_revision);
+    let is_ahead = gateway.check_not_in_future(newest).is_err();
+    if is_ahead && catalog.cluster_version() < REVISION_LEAD_VERSION {
+        let problem = "the data is ahead of the cluster's clock; correct the clocks, or run `quorate upgrade finish`";
+        return Err(GatewayError::field("newest_revision", problem));
+    }
+    if is_ahead && newest > RESTORED_REVISION_MAX {
+        return Err(GatewayError::field(
+            "newest_revision",
+            "is after the year 2255",
+        ));
+    }
     let existing = catalog.keyspace(&saved.name);
     if let Some(existing) = existing.filter(|existing| !existing.is_being_restored())
         && !is_replaceable(gateway, existing, request.dry_run, deadline).await?
@@ -46,6 +62,9 @@ pub(super) async fn begin_restore(
     }
     if request.dry_run {
         return Ok(v1::BeginRestoreResponse::default());
+    }
+    if is_ahead {
+        gateway.node().advance_revision_time(newest.into()).await;
     }
     let replaced = existing.map(|existing| existing.id.0);
     let updated = gateway

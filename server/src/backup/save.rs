@@ -32,7 +32,7 @@ pub(super) async fn survey(
 ) -> Result<v1::SurveyResponse, GatewayError> {
     gateway.check_clock()?;
     // Read the time first, so that the catalog includes every keyspace that has a key at that time.
-    let now = gateway.node().now().0;
+    let clock = gateway.node().expiry_clock();
     let catalog = gateway
         .node()
         .confirmed_catalog(deadline)
@@ -50,7 +50,8 @@ pub(super) async fn survey(
         .iter()
         .filter(|node| !node.removed && !node.draining);
     Ok(v1::SurveyResponse {
-        now,
+        now: clock.now.0,
+        lead: clock.lead.as_micros() as u64,
         catalog: Some(saved),
         nodes: u32::try_from(nodes.count()).unwrap_or(u32::MAX),
         computes_digests: catalog.cluster_version() >= BACKUP_DIGESTS_VERSION,

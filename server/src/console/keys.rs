@@ -65,7 +65,7 @@ impl ConsoleRequest {
         let receipt = response.receipt.clone().unwrap_or_default();
         let left_micros = picked
             .expires_at
-            .saturating_sub(self.gateway.node().now().0);
+            .saturating_sub(self.gateway.node().expiry_clock().wall().0);
         let request = Asked::Put(v1::PutRequest {
             keyspace: self.keyspace.clone(),
             key: self.query.bytes("key"),

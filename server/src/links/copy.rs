@@ -231,7 +231,7 @@ async fn apply(
         }
         let count = changes.len() as u64;
         let deadline = state.begin_write().await?;
-        let now = local.gateway.node().now();
+        let now = local.gateway.node().expiry_clock().wall();
         let mut operations = Vec::new();
         for (key, value) in changes {
             let operation = match value {

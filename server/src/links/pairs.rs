@@ -363,6 +363,7 @@ mod tests {
                 seen,
                 actor: ACTOR,
                 now: timestamp,
+                lead: std::time::Duration::ZERO,
             };
             let planned = plan(
                 self.policy,

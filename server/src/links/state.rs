@@ -123,12 +123,11 @@ impl LinkState {
     /// Returns the time since the link was last fully caught up, or `None` if it never was.
     pub(super) fn lag(&self) -> Option<Duration> {
         let complete = Some(Timestamp(self.progress.complete)).filter(|at| at.0 > 0)?;
-        Some(
-            self.gateway
-                .node()
-                .now()
-                .saturating_duration_since(complete),
-        )
+        // A lead of this cluster's revisions does not apply to those of the source.
+        let clock = self.gateway.node().expiry_clock();
+        let is_ahead = complete > clock.wall().saturating_add(CLOCK_OFFSET_MAX);
+        let now = if is_ahead { clock.now } else { clock.wall() };
+        Some(now.saturating_duration_since(complete))
     }
 
     /// Saves the progress.

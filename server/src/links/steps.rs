@@ -27,7 +27,8 @@ use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::causal::{Delta, Dot, Dots, KeyState, Part, Update};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{
-    Ack, Author, Copies, KeyInterval, Mode, Timestamp, decode_key, key_at, position_of, prefix_end,
+    Ack, Author, Copies, ExpiryClock, KeyInterval, Mode, Timestamp, decode_key, key_at,
+    position_of, prefix_end,
 };
 use tokio::time::Instant;
 
@@ -174,7 +175,7 @@ async fn hashes(
         return strong_hashes(gateway, keyspace, start, end, deadline).await;
     }
     let (states, resume) = scan_states(gateway, keyspace, &start, end, deadline).await?;
-    let now = gateway.node().now();
+    let now = gateway.node().expiry_clock();
     let rows = states.iter().filter_map(|(key, state)| {
         let (position, state) = (position_of(key), visible(keyspace, state, now));
         let values = state.live().map(|(_, value)| value);
@@ -366,9 +367,9 @@ async fn read_key(
     if keyspace.options.mode == Mode::Strong {
         let entry = read_strong(gateway, keyspace, position, deadline).await?;
         let value = entry.map(|entry| v1::LinkValue {
+            expiry: gateway.wall_expiry(&entry),
             payload: entry.value,
             timestamp: entry.revision,
-            expiry: entry.expires_at,
             dot: None,
         });
         return Ok(Key {
@@ -386,7 +387,7 @@ async fn read_key(
         wanted: SessionRequirement::default(),
         deadline,
     });
-    let state = visible(keyspace, &read.await?.state, gateway.node().now()).encode();
+    let state = visible(keyspace, &read.await?.state, gateway.node().expiry_clock()).encode();
     Ok(Key {
         state,
         value: None,
@@ -507,7 +508,7 @@ fn assigned_deltas(change: &v1::LinkChange, replaces: &Dots, now: Timestamp) -> 
 }
 
 /// Returns a key's state without its expired values, which then count as replaced.
-fn visible(keyspace: &KeyspaceView, state: &KeyState, now: Timestamp) -> KeyState {
+fn visible(keyspace: &KeyspaceView, state: &KeyState, now: ExpiryClock) -> KeyState {
     let live = state.visible(keyspace.options.conflict, now).into_iter();
     KeyState::new(live.cloned(), state.context().clone())
 }

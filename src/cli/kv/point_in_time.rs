@@ -6,6 +6,22 @@ use quorate_types::{Timestamp, parse_duration};
 /// Smaller numbers are Unix seconds, as printed by `date +%s`. Revisions are far larger.
 const SECONDS_MAX: u64 = 1 << 36;
 
+/// A parsed argument of `--at`.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::cli) struct PointInTime {
+    pub(in crate::cli) at: Timestamp,
+    /// Whether it is a time instead of a revision. Revisions can be ahead after a wrong clock.
+    pub(in crate::cli) is_wall_time: bool,
+}
+
+impl PointInTime {
+    pub(in crate::cli) fn parse(text: &str) -> Result<PointInTime, String> {
+        let at = parse_point_in_time(text)?;
+        let is_wall_time = text.parse::<u64>() != Ok(at.0);
+        Ok(PointInTime { at, is_wall_time })
+    }
+}
+
 /// Rejects a time without a time zone, because a guess could select the wrong hour.
 pub(in crate::cli) fn parse_point_in_time(text: &str) -> Result<Timestamp, String> {
     if let Some(Ok(ago)) = text.strip_prefix('-').map(parse_duration) {

@@ -11,6 +11,7 @@ use thiserror::Error;
 use super::part::{Part, PartError};
 use super::record::{KeyState, Value};
 use super::{Binding, Context, Dot};
+use crate::expiry_clock::ExpiryClock;
 use crate::options::ConflictPolicy;
 use crate::time::Timestamp;
 
@@ -150,7 +151,7 @@ pub enum EvaluateError {
 pub fn evaluate(
     policy: ConflictPolicy,
     state: &KeyState,
-    now: Timestamp,
+    now: impl Into<ExpiryClock>,
 ) -> Result<Reading, EvaluateError> {
     let visible = state.visible(policy, now);
     if visible.is_empty() {

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use super::part::Part;
 use super::record::{KeyState, LiveValues, Record, Value};
 use super::{Clock, Dot};
+use crate::expiry_clock::ExpiryClock;
 use crate::options::ConflictPolicy;
 use crate::planted::{Bug, is_planted};
 use crate::time::Timestamp;
@@ -30,13 +31,22 @@ pub struct Lifetime {
 pub(super) struct Window {
     /// Positions in the list given to [`windows`].
     pub(super) members: Vec<usize>,
+    /// The earliest timestamp of a member.
+    start: Timestamp,
     /// The latest expiry of a member; `None`: a member never expires.
     pub(super) end: Option<Timestamp>,
 }
 
 impl Window {
-    pub(super) fn is_open(&self, now: Timestamp) -> bool {
-        self.end.is_none_or(|end| now < end)
+    fn lifetime(&self) -> Lifetime {
+        Lifetime {
+            timestamp: self.start,
+            expiry: self.end,
+        }
+    }
+
+    pub(super) fn is_open(&self, now: impl Into<ExpiryClock>) -> bool {
+        !now.into().has_expired(self.lifetime())
     }
 }
 
@@ -56,6 +66,7 @@ pub(super) fn windows(amounts: &[&Value]) -> Vec<Window> {
             }
             Some(_) | None => windows.push(Window {
                 members: vec![at],
+                start: amount.timestamp,
                 end: amount.expiry,
             }),
         }
@@ -72,12 +83,16 @@ pub(super) fn windows(amounts: &[&Value]) -> Vec<Window> {
 pub(super) fn inherited_lifetime(
     amounts: &[&Value],
     open: &[Window],
-    now: Timestamp,
+    clock: ExpiryClock,
 ) -> Option<Lifetime> {
     if is_planted(Bug::CounterExpiresInParts) {
         return None;
     }
     let (current, earlier) = open.split_last()?;
+    // The amount must expire by the same clock as its window.
+    let now = current
+        .end
+        .map_or(clock.now, |_| clock.time_for(current.lifetime()));
     let expiries = current.members.iter().filter_map(|at| amounts[*at].expiry);
     let latest = expiries.min().map(|at| Timestamp(at.0.saturating_sub(1)));
     let earliest = earlier.last().and_then(|window| window.end);
@@ -93,10 +108,21 @@ pub(super) fn inherited_lifetime(
 pub fn effective_expiries<'a>(
     live: impl IntoIterator<Item = &'a (Dot, Value)>,
 ) -> Vec<Option<Timestamp>> {
+    let lifetimes = effective_lifetimes(live).into_iter();
+    lifetimes.map(|lifetime| lifetime.expiry).collect()
+}
+
+/// Like [`effective_expiries`]. The lifetime of an amount starts with its window.
+pub fn effective_lifetimes<'a>(live: impl IntoIterator<Item = &'a (Dot, Value)>) -> Vec<Lifetime> {
     let values: Vec<&Value> = live.into_iter().map(|(_, value)| value).collect();
-    let mut expiries: Vec<_> = values.iter().map(|value| value.expiry).collect();
-    if expiries.windows(2).all(|pair| pair[0] == pair[1]) {
-        return expiries;
+    let mut lifetimes: Vec<_> = values.iter().map(|value| value.lifetime()).collect();
+    if lifetimes
+        .windows(2)
+        .all(|pair| pair[0].expiry == pair[1].expiry)
+        && let Some(first) = lifetimes.iter().copied().min_by_key(|it| it.timestamp)
+    {
+        lifetimes.fill(first);
+        return lifetimes;
     }
     let mut counters: BTreeMap<Vec<Bytes>, Vec<usize>> = BTreeMap::new();
     for (at, value) in values.iter().enumerate() {
@@ -107,17 +133,17 @@ pub fn effective_expiries<'a>(
     for positions in counters.into_values() {
         let amounts: Vec<&Value> = positions.iter().map(|at| values[*at]).collect();
         for window in windows(&amounts) {
-            for member in window.members {
-                expiries[positions[member]] = window.end;
+            for member in &window.members {
+                lifetimes[positions[*member]] = window.lifetime();
             }
         }
     }
-    expiries
+    lifetimes
 }
 
-fn unexpired(live: &LiveValues, now: Timestamp) -> impl Iterator<Item = &(Dot, Value)> {
-    let values = live.iter().zip(effective_expiries(live.iter()));
-    values.filter_map(move |(value, expiry)| expiry.is_none_or(|at| now < at).then_some(value))
+fn unexpired(live: &LiveValues, now: ExpiryClock) -> impl Iterator<Item = &(Dot, Value)> {
+    let values = live.iter().zip(effective_lifetimes(live.iter()));
+    values.filter_map(move |(value, lifetime)| (!now.has_expired(lifetime)).then_some(value))
 }
 
 /// Like [`super::expire`], for a counter or map: keeps an amount until its window has ended.
@@ -129,13 +155,18 @@ pub fn expire_whole_counters(
     super::join::keep_only(
         clock,
         record,
-        unexpired(&record.live, deadline).cloned().collect(),
+        unexpired(&record.live, deadline.into()).cloned().collect(),
     )
 }
 
 impl KeyState {
     /// The live values that have not expired at `now`, sorted by dot.
-    pub fn visible(&self, policy: ConflictPolicy, now: Timestamp) -> Vec<&(Dot, Value)> {
+    pub fn visible(
+        &self,
+        policy: ConflictPolicy,
+        now: impl Into<ExpiryClock>,
+    ) -> Vec<&(Dot, Value)> {
+        let now: ExpiryClock = now.into();
         if policy.has_counters() {
             return unexpired(&self.live, now).collect();
         }

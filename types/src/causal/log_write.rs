@@ -6,6 +6,8 @@
 //! one write. Amounts are the exception: the log adds them to its own sum and records their dots as dead, so
 //! that a counter does not grow by one dot per increment.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::write::union_all;
@@ -27,6 +29,8 @@ pub struct LogWrite {
     pub seen: Option<Dots>,
     /// When the values that get log dots expire.
     pub expiry: Option<Timestamp>,
+    /// See [`WriteSource::lead`].
+    pub lead: Duration,
     /// `None` unless the write is the attempt of a ladder.
     pub ladder: Option<LadderDeltas>,
 }
@@ -73,6 +77,7 @@ impl CommittedState {
             update,
             seen,
             expiry,
+            lead,
             ladder,
         } = write;
         let state = self.state(Revision(at.0 - 1), key, live.clone());
@@ -94,6 +99,7 @@ impl CommittedState {
                 .map_or(WriteContext::Coordinator, WriteContext::Client),
             actor: Actor::LOG,
             now,
+            lead,
         };
         let mut planned = plan(policy, &Limits::default(), &state, source, &update)?;
         let mut is_linearizable = true;

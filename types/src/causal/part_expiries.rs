@@ -5,16 +5,18 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::evaluate::{Field, Reading};
-use super::expiry::effective_expiries;
+use super::expiry::effective_lifetimes;
 use super::part::Part;
 use super::record::KeyState;
+use crate::causal::Lifetime;
+use crate::expiry_clock::ExpiryClock;
 use crate::options::ConflictPolicy;
 use crate::time::Timestamp;
 
 /// The expiry of each element, and of the counter (`None`), by the names of the enclosing fields.
 type Expiries = BTreeMap<Vec<Bytes>, BTreeMap<Option<Bytes>, Option<Timestamp>>>;
 
-/// The expiries of the parts of `reading`, which is `state` evaluated at `now`; `None`: never. Empty if the
+/// The wall-clock expiries of the parts of `reading`, which is `state` evaluated at `now`; `None`: never. Empty if the
 /// key is not typed, or if no part expires.
 ///
 /// The order is that of the reading. Within a field it is: values, counter, elements, fields. An element
@@ -23,22 +25,24 @@ pub fn part_expiries(
     policy: ConflictPolicy,
     state: &KeyState,
     reading: &Reading,
-    now: Timestamp,
+    now: impl Into<ExpiryClock>,
 ) -> Vec<Option<Timestamp>> {
     if !policy.is_typed() || state.live().all(|(_, value)| value.expiry.is_none()) {
         return Vec::new();
     }
+    let now: ExpiryClock = now.into();
     let visible = state.visible(policy, now);
     let mut expiries = Expiries::new();
-    for ((_, value), expiry) in visible
+    for ((_, value), lifetime) in visible
         .iter()
-        .zip(effective_expiries(visible.iter().copied()))
+        .zip(effective_lifetimes(visible.iter().copied()))
     {
         let (path, element) = match Part::decode(&value.payload).map(Part::into_leaf) {
             Ok((path, Part::Amount(_))) => (path, None),
             Ok((path, Part::Element(element))) => (path, Some(element)),
             Ok((_, Part::Register(_) | Part::Latest(_) | Part::Field(..))) | Err(_) => continue,
         };
+        let expiry = now.wall_expiry(lifetime);
         let known = expiries.entry(path).or_default().entry(element);
         let known = known.or_insert(expiry);
         *known = known.zip(expiry).map(|(one, other)| one.max(other));
@@ -46,7 +50,7 @@ pub fn part_expiries(
     let mut found = Vec::new();
     add_counter_and_elements(&expiries, &[], &mut found);
     if let Reading::Map(fields) = reading {
-        add_fields(&expiries, fields, &mut Vec::new(), &mut found);
+        add_fields(&expiries, fields, now, &mut Vec::new(), &mut found);
     }
     if found.iter().all(Option::is_none) {
         found.clear();
@@ -65,15 +69,21 @@ fn add_counter_and_elements(
 fn add_fields(
     expiries: &Expiries,
     fields: &BTreeMap<Bytes, Field>,
+    now: ExpiryClock,
     path: &mut Vec<Bytes>,
     found: &mut Vec<Option<Timestamp>>,
 ) {
     for (name, field) in fields {
         path.push(name.clone());
         let values = field.registers.iter().chain(&field.latest);
-        found.extend(values.map(|value| value.expiry));
+        found.extend(values.map(|value| {
+            now.wall_expiry(Lifetime {
+                timestamp: value.timestamp,
+                expiry: value.expiry,
+            })
+        }));
         add_counter_and_elements(expiries, path, found);
-        add_fields(expiries, &field.map, path, found);
+        add_fields(expiries, &field.map, now, path, found);
         path.pop();
     }
 }

@@ -6,6 +6,8 @@ use bytes::Bytes;
 
 use super::encoding::{DecodeError, Reader, Writer};
 use super::{Clock, Dot, Dots};
+use crate::causal::Lifetime;
+use crate::expiry_clock::ExpiryClock;
 use crate::ids::Author;
 use crate::time::Timestamp;
 
@@ -36,8 +38,16 @@ pub struct Value {
 
 impl Value {
     /// Whether reads at `now` show it.
-    pub fn is_visible(&self, now: Timestamp) -> bool {
-        self.expiry.is_none_or(|expiry| now < expiry)
+    pub fn is_visible(&self, now: impl Into<ExpiryClock>) -> bool {
+        !now.into().has_expired(self.lifetime())
+    }
+
+    /// Its timestamp and expiry.
+    pub fn lifetime(&self) -> Lifetime {
+        Lifetime {
+            timestamp: self.timestamp,
+            expiry: self.expiry,
+        }
     }
 
     /// Writes the timestamp, a flags byte, expiry and author if flagged, and the length-prefixed payload.

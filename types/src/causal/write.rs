@@ -8,6 +8,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -19,6 +20,7 @@ use super::part::{MAP_DEPTH_MAX, Origin, Part};
 use super::part_index::{LivePart, PartIndex};
 use super::record::{KeyState, LIVE_OVERHEAD_BYTES, Value};
 use super::{Actor, Delta, Dot, Dots};
+use crate::expiry_clock::ExpiryClock;
 use crate::ids::Author;
 use crate::limits::KEY_VALUES_MAX_BYTES;
 use crate::options::ConflictPolicy;
@@ -145,6 +147,8 @@ pub struct WriteSource<'a> {
     pub actor: Actor,
     /// The coordinator's time, which decides whether a counter has expired.
     pub now: Timestamp,
+    /// How far `now` is ahead of the wall clock; see [`ExpiryClock`].
+    pub lead: Duration,
 }
 
 /// A planned delta, which has no dot or timestamp yet.
@@ -462,7 +466,10 @@ impl Plan<'_> {
     ///
     /// The new amount inherits the counter's expiry, and replaces all amounts that have expired.
     fn increment(&mut self, path: &[Bytes], amount: i64) -> Result<(), WriteError> {
-        let WriteSource { actor, now, .. } = self.source;
+        let WriteSource {
+            actor, now, lead, ..
+        } = self.source;
+        let now = ExpiryClock { now, lead };
         let amounts = self.parts.at(path).iter().filter_map(|part| {
             let Part::Amount(amount) = part.leaf else {
                 return None;

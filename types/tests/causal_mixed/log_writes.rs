@@ -85,6 +85,7 @@ impl Log {
             update: update.clone(),
             seen: None,
             expiry: None,
+            lead: std::time::Duration::ZERO,
             ladder,
         };
         let result = self

@@ -26,6 +26,7 @@ fn source<'a>(store: &RangeStore, seen: WriteContext<'a>) -> WriteSource<'a> {
         seen,
         actor: store.actor(),
         now: NOW,
+        lead: std::time::Duration::ZERO,
     }
 }
 

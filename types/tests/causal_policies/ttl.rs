@@ -20,6 +20,7 @@ fn write(store: &mut RangeStore, policy: ConflictPolicy, now: u64, update: &Upda
         seen: WriteContext::Coordinator,
         actor: store.actor(),
         now: Timestamp(now),
+        lead: std::time::Duration::ZERO,
     };
     let planned = plan(
         policy,

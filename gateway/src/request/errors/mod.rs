@@ -331,7 +331,7 @@ pub enum GatewayError {
         what: String,
     },
     /// This node's clock is too far from most other nodes' clocks. No effect.
-    #[error("this node's clock is {offset_ms} ms off from most other nodes; use another node")]
+    #[error("this node's clock is {offset_ms} ms off from other nodes; use another node")]
     ClockOffset {
         /// The other nodes' time minus this node's.
         offset_ms: i64,

@@ -14,6 +14,7 @@ mod clocks;
 mod conflict_metrics;
 mod console;
 mod converge;
+mod corrected_clocks;
 mod counter_ttl;
 mod cross_site;
 mod eventual_splits;

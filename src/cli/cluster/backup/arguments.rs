@@ -9,12 +9,12 @@ use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
 use quorate_backup::restore::RestoreOptions;
 use quorate_backup::{Archive, BackupWriter, Key, Observer};
 use quorate_client::Admin;
-use quorate_types::{Timestamp, parse_duration};
+use quorate_types::parse_duration;
 
 use crate::cli::error::CliError;
 use crate::cli::global::parse_keyspace;
 use crate::cli::input;
-use crate::cli::kv::point_in_time::parse_point_in_time;
+use crate::cli::kv::point_in_time::PointInTime;
 
 const KEY_FILE_MAX_BYTES: u64 = 4096;
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -166,8 +166,8 @@ pub(in crate::cli) struct RestoreArgs {
     /// covers the restore point]
     id: Option<String>,
     /// Restore point: a time with a time zone, a revision, or a relative time such as -10m [default: latest]
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_point_in_time)]
-    at: Option<Timestamp>,
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = PointInTime::parse)]
+    at: Option<PointInTime>,
     #[command(flatten)]
     keyspaces: ExplicitKeyspaces,
     /// New name for the restored keyspace; requires exactly one --keyspace
@@ -200,7 +200,8 @@ impl RestoreArgs {
         });
         Ok(RestoreOptions {
             id: self.id.clone(),
-            at: self.at,
+            at: self.at.map(|point| point.at),
+            is_wall_time: self.at.is_some_and(|point| point.is_wall_time),
             keyspaces: keyspaces.collect::<Result<_, CliError>>()?,
             prefix: self
                 .prefix

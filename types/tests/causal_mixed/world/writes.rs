@@ -115,6 +115,7 @@ impl Simulation {
             seen: PlanSeen::Coordinator,
             actor,
             now: quorate_types::Timestamp(0),
+            lead: std::time::Duration::ZERO,
         };
         let (policy, limits) = (ConflictPolicy::Counter, Limits::default());
         let mut planned = plan(policy, &limits, view, seen, &Update::Increment(amount))

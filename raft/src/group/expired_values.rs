@@ -1,0 +1,86 @@
+//! Finds the values of a range whose TTL has passed, for the leader to propose their deletion.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_proto::internal::expire;
+use quorate_storage::engine::Version;
+use quorate_types::causal::effective_lifetimes;
+use quorate_types::expiry_clock::ExpirySweep;
+use quorate_types::{ExpiryClock, Timestamp};
+
+use crate::group::Group;
+use crate::machine::live_values;
+
+/// Maximum keys expired per entry.
+const EXPIRE_KEYS_MAX: usize = 1_000;
+/// With a lead, every round checks the entries that the revision time has passed within this long.
+const RECENT: Duration = Duration::from_secs(5);
+
+/// A sweep over the expiries and keys of a range's TTL index.
+pub(crate) type IndexSweep = ExpirySweep<(u64, Bytes)>;
+
+impl Group {
+    /// The next entries of the TTL index that are due. `whole_counters` is that of the command.
+    pub(crate) fn expired_values(
+        &self,
+        clock: ExpiryClock,
+        whole_counters: bool,
+        sweep: &mut IndexSweep,
+    ) -> Vec<expire::Item> {
+        let candidates = self.expiry_candidates(clock, sweep).into_iter();
+        let items = candidates.filter_map(|(at, key)| {
+            let current = self.shared.table.get(&key).ok()?;
+            let matching = current
+                .as_ref()
+                .filter(|version| version.expiry == Some(at));
+            let revision = matching.map_or(0, |version| version.revision);
+            let item = expire::Item { key, revision, at };
+            (at <= clock.wall().0 || is_due(&item, current, clock, whole_counters)).then_some(item)
+        });
+        items.take(EXPIRE_KEYS_MAX).collect()
+    }
+
+    fn expiry_candidates(
+        &self,
+        clock: ExpiryClock,
+        sweep: &mut IndexSweep,
+    ) -> BTreeSet<(u64, Bytes)> {
+        let machine = self.shared.machine.lock();
+        let index = machine.expiry();
+        let mut found = BTreeSet::from_iter(index.due(clock.wall().0, EXPIRE_KEYS_MAX));
+        if !clock.has_lead() {
+            return found;
+        }
+        let recent = (clock.now.saturating_sub(RECENT).0, Bytes::new());
+        let newest_first = index.between(recent, clock.now.0).rev();
+        found.extend(newest_first.take(EXPIRE_KEYS_MAX).cloned());
+        if let Some(start) = sweep.start_round() {
+            let mut entries = index.between(start, clock.now.0).cloned();
+            found.extend(entries.by_ref().take(EXPIRE_KEYS_MAX));
+            sweep.end_round(entries.next());
+        }
+        found
+    }
+}
+
+/// Whether all values that an item would delete have expired.
+fn is_due(
+    item: &expire::Item,
+    current: Option<Version>,
+    clock: ExpiryClock,
+    whole_counters: bool,
+) -> bool {
+    live_values(&item.key, current).is_ok_and(|live| {
+        let mut lifetimes = if whole_counters {
+            effective_lifetimes(&live)
+        } else {
+            live.iter().map(|(_, value)| value.lifetime()).collect()
+        };
+        lifetimes.retain(|lifetime| lifetime.expiry == Some(Timestamp(item.at)));
+        lifetimes
+            .into_iter()
+            .all(|lifetime| clock.has_expired(lifetime))
+    })
+}

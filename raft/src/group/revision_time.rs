@@ -1,0 +1,45 @@
+//! The relation of a range's revisions to time: the time of a proposal, and the age of a replica's state.
+
+use std::time::Duration;
+
+use quorate_proto::internal::{Command, command::Operation};
+use quorate_types::Revision;
+use tokio::time::Instant;
+
+use crate::group::Group;
+
+impl Group {
+    /// Sets the fields of a command that come from the leader's clock.
+    pub(super) fn set_time(&self, command: &mut Command) {
+        match &mut command.operation {
+            Some(Operation::Update(update)) => {
+                update.lead = self.clock.expiry_clock().lead.as_micros() as u64;
+            }
+            // A node proposes these right after it starts, possibly with a wrong clock. Any revision will do.
+            Some(
+                Operation::Options(_) | Operation::CollectBelow(_) | Operation::LeaseCheckpoint(_),
+            ) if !self.clock.has_estimate() && !self.closed().is_none() => return,
+            Some(_) | None => {}
+        }
+        // The caller may have set a minimum revision.
+        command.proposed = command.proposed.max(self.clock.tick().0);
+    }
+
+    /// An upper bound on the age of the state at `revision`, on any node's clock. `None` if a wrong clock
+    /// makes it impossible to derive one from a revision.
+    pub fn age_bound_at(&self, revision: Revision) -> Option<Duration> {
+        Some(self.clock.age_of(revision.into())? + self.clock_uncertainty())
+    }
+
+    /// An upper bound on the age of this replica's newest state, if one is known.
+    pub fn age_bound(&self) -> Option<Duration> {
+        let since_confirmation = || self.confirmed_at.lock().map(|at| at.elapsed());
+        self.age_bound_at(self.closed()).or_else(since_confirmation)
+    }
+
+    /// Records that this replica has all writes that were acknowledged before `at`.
+    pub fn record_confirmation(&self, at: Instant) {
+        let mut confirmed_at = self.confirmed_at.lock();
+        *confirmed_at = Some(at).max(*confirmed_at);
+    }
+}

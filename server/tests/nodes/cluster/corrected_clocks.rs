@@ -1,0 +1,268 @@
+//! Clusters whose revisions are far ahead of their clocks, and clocks without a majority.
+
+use std::time::Duration;
+
+use quorate_cluster::environment::Clock;
+use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion};
+use quorate_proto::internal::Command;
+use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_types::Reason;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::upgrades::set_cluster_version;
+use crate::cluster::world::{TIMEOUT, TestCluster, at_level, get, level, strong, with_cluster};
+
+const YEAR: Duration = Duration::from_secs(365 * 86_400);
+const SECOND: Duration = Duration::from_secs(1);
+const LONG_TTL: Duration = Duration::from_secs(40);
+const SHORT_TTL: Duration = Duration::from_secs(2);
+/// A keyspace, its mode and conflict policy, and a level.
+const TARGETS: [(&str, &str, &str, &str); 6] = [
+    ("strong", "strong", "", "linearizable"),
+    ("mixed", "mixed", "", "eventual:all"),
+    ("eventual", "eventual", "", "eventual:all"),
+    ("logged-counters", "mixed", "counter", "linearizable"),
+    ("mixed-counters", "mixed", "counter", "eventual:all"),
+    ("eventual-counters", "eventual", "counter", "eventual:all"),
+];
+
+/// Commits an entry a year ahead, as a leader of an earlier release did with a wrong clock.
+async fn move_range_ahead(world: &TestCluster, keyspace: &str) {
+    let node = &world.nodes[world.leader(keyspace, "k").await];
+    let range = node.catalog().keyspace(keyspace).unwrap().route(b"k").0.id;
+    let command = Command {
+        proposed: node.now().saturating_add(YEAR).0,
+        ..Command::default()
+    };
+    let group = node.group(range).unwrap();
+    group
+        .propose(command, Instant::now() + TIMEOUT)
+        .await
+        .unwrap();
+    sleep(SECOND).await;
+}
+
+async fn set_clocks(world: &TestCluster, years: i64) {
+    for clock in &world.clocks {
+        clock.set_offset(years * YEAR.as_micros() as i64);
+    }
+    sleep(2 * SECOND).await;
+}
+
+async fn create_targets(world: &TestCluster) {
+    for (name, mode, conflict, _) in TARGETS {
+        let options = v1::KeyspaceOptions {
+            mode: mode.to_owned(),
+            conflict: conflict.to_owned(),
+            ..v1::KeyspaceOptions::default()
+        };
+        world.create(name, options).await;
+    }
+    sleep(SECOND).await;
+}
+
+fn put_with_ttl(keyspace: &str, key: &'static str, ttl: Duration) -> Request {
+    Request::Put(v1::PutRequest {
+        keyspace: keyspace.to_owned(),
+        key: key.into(),
+        ttl_ms: ttl.as_millis() as u64,
+        ..v1::PutRequest::default()
+    })
+}
+
+async fn increment_counters(world: &TestCluster, key: &'static str, ttl: Duration) {
+    for (keyspace, .., at) in TARGETS.into_iter().filter(|it| !it.2.is_empty()) {
+        let request = Request::Update(v1::UpdateRequest {
+            keyspace: keyspace.to_owned(),
+            key: key.into(),
+            change: Some(v1::Change {
+                change: Some(v1::change::Change::Increment(1)),
+            }),
+            ttl_ms: ttl.as_millis() as u64,
+            consistency: level(at),
+            ..v1::UpdateRequest::default()
+        });
+        world.request(0, request).await.unwrap();
+    }
+}
+
+async fn write_all(world: &TestCluster, key: &'static str, ttl: Duration) {
+    for (keyspace, .., at) in TARGETS.into_iter().filter(|it| it.2.is_empty()) {
+        let request = at_level(put_with_ttl(keyspace, key, ttl), at);
+        world.request(0, request).await.unwrap();
+    }
+    increment_counters(world, key, ttl).await;
+}
+
+/// Checks that the key is gone if `sum` is zero. Otherwise it must report an expiry within [`LONG_TTL`].
+async fn check_all(world: &TestCluster, key: &str, sum: i64) {
+    for (keyspace, .., at) in TARGETS {
+        let request = v1::GetRequest {
+            consistency: level(at),
+            ..get(keyspace, key)
+        };
+        let got = world.get(1, request).await;
+        assert_eq!(got.found, sum > 0, "{keyspace}/{key}");
+        let Some(entry) = got.entry else { continue };
+        if let Some(typed) = got.typed {
+            assert_eq!(
+                typed.value,
+                Some(v1::typed_value::Value::Counter(sum)),
+                "{keyspace}/{key}"
+            );
+        }
+        let expiry = got.parts_expire_at.first().unwrap_or(&entry.expires_at);
+        let now = world.clocks[1].now();
+        assert!(
+            (now.0..=now.saturating_add(LONG_TTL).0).contains(expiry),
+            "{keyspace}/{key} expires at {expiry}, now {now}"
+        );
+    }
+}
+
+/// The size of the keyspace `eventual` on all nodes, including expired values that reads hide.
+fn stored_bytes(world: &TestCluster) -> u64 {
+    let catalog = world.nodes[0].catalog();
+    let ranges = catalog.keyspace("eventual").unwrap().ranges.iter();
+    let reports = ranges.flat_map(|range| {
+        world
+            .eventual_stores
+            .iter()
+            .flat_map(move |store| store.report(range.id))
+    });
+    reports.map(|report| report.record_bytes).sum()
+}
+
+#[test]
+fn values_from_before_and_after_a_leap_of_revisions_get_their_ttl() {
+    with_cluster(421, |world| async move {
+        create_targets(&world).await;
+        write_all(&world, "old", LONG_TTL).await;
+        move_range_ahead(&world, "default").await;
+        write_all(&world, "new", SHORT_TTL).await;
+        for key in ["old", "new"] {
+            increment_counters(&world, key, SHORT_TTL).await;
+            check_all(&world, key, 2).await;
+        }
+        let bytes_of_both = stored_bytes(&world);
+        sleep(2 * SHORT_TTL).await;
+        check_all(&world, "new", 0).await;
+        sleep(LONG_TTL * 3 / 4).await;
+        check_all(&world, "old", 2).await;
+        assert!(stored_bytes(&world) < bytes_of_both * 3 / 4);
+        sleep(LONG_TTL / 4).await;
+        check_all(&world, "old", 0).await;
+    });
+}
+
+#[test]
+fn values_written_while_all_clocks_are_wrong_get_their_ttl() {
+    for years in [1, -1] {
+        with_cluster(422, |world| async move {
+            create_targets(&world).await;
+            set_clocks(&world, years).await;
+            write_all(&world, "during", 8 * SECOND).await;
+            set_clocks(&world, 0).await;
+            sleep(3 * SECOND).await;
+            check_all(&world, "during", 1).await;
+            sleep(5 * SECOND).await;
+            check_all(&world, "during", 0).await;
+            assert_eq!(world.nodes[0].expiry_clock().has_lead(), years > 0);
+        });
+    }
+}
+
+#[test]
+fn finishing_the_upgrade_repairs_scans_and_transactions_and_keeps_history() {
+    with_cluster(423, |world| async move {
+        world.create("parts", strong("hash(4)")).await;
+        let first = world.put(0, "parts", "k", "1").await.revision;
+        world.put(0, "parts", "k", "2").await;
+        set_cluster_version(&world, ClusterVersion(9)).await;
+        sleep(SECOND).await;
+        move_range_ahead(&world, "parts").await;
+        let scan = |at| v1::ScanRequest {
+            keyspace: "parts".to_owned(),
+            consistency: level(at),
+            ..v1::ScanRequest::default()
+        };
+        let error = world.scan(0, scan("linearizable")).await.unwrap_err();
+        assert_eq!(error.reason(), Some(Reason::RevisionFuture));
+        let alarm = async || {
+            world.nodes[0]
+                .local_report(false, "")
+                .await
+                .node
+                .unwrap()
+                .trouble
+        };
+        sleep(4 * SECOND).await;
+        assert!(alarm().await.contains("upgrade finish"));
+
+        set_cluster_version(&world, CLUSTER_VERSION).await;
+        sleep(SECOND).await;
+        assert_eq!(alarm().await, "");
+        let puts = ["a", "b", "c", "d", "k"].map(|key| crate::cluster::keys::op_put(key, "3"));
+        let request = v1::TxnRequest {
+            keyspace: "parts".to_owned(),
+            then: puts.to_vec(),
+            ..v1::TxnRequest::default()
+        };
+        world.request(0, Request::Txn(request)).await.unwrap();
+        sleep(2 * SECOND).await;
+        for node in 0..world.nodes.len() {
+            for at in ["bounded:1000", "linearizable", "stale"] {
+                let page = world.scan(node, scan(at)).await.unwrap();
+                assert_eq!(page.entries.len(), puts.len(), "{at}");
+            }
+        }
+        let past = v1::GetRequest {
+            at_revision: first,
+            ..get("parts", "k")
+        };
+        assert_eq!(world.get(0, past).await.entry.unwrap().value, "1");
+    });
+}
+
+#[test]
+fn an_isolated_replica_with_future_revisions_reports_its_true_age() {
+    with_cluster(424, |world| async move {
+        world.put(0, "default", "k", "v").await;
+        move_range_ahead(&world, "default").await;
+        let (holders, leader) = world.replicas("default", "k");
+        let follower = holders.into_iter().find(|it| Some(*it) != leader).unwrap();
+        let age_ms = async |at: &str| {
+            let request = at_level(Request::Get(get("default", "k")), at);
+            match world.request_with_timeout(follower, SECOND, request).await {
+                Ok(Response::Get(got)) => got.receipt.unwrap().staleness_ms,
+                Ok(_) | Err(_) => None,
+            }
+        };
+        assert_eq!(age_ms("bounded:5000").await, Some(0));
+        world.isolate(follower);
+        sleep(3 * SECOND).await;
+        assert!(age_ms("bounded:5000").await >= Some(3_000));
+        assert!(age_ms("stale").await >= Some(3_000));
+        assert_eq!(age_ms("bounded:2000").await, None);
+    });
+}
+
+#[test]
+fn only_writes_with_a_ttl_are_refused_while_no_majority_agrees_on_the_time() {
+    with_cluster(425, |world| async move {
+        world.put(0, "default", "k", "v").await;
+        for clock in &world.clocks[2..] {
+            clock.set_offset(YEAR.as_micros() as i64);
+        }
+        sleep(SECOND).await;
+        // A node that reaches both wrong clocks refuses all requests.
+        world.isolate(3);
+        sleep(3 * SECOND).await;
+        let refused = world
+            .request(0, put_with_ttl("default", "k", LONG_TTL))
+            .await;
+        assert_eq!(refused.unwrap_err().reason(), Some(Reason::ClockOffset));
+        let revision = world.put(0, "default", "k", "v").await.revision;
+        assert!(revision <= world.clocks[0].now().0);
+    });
+}
