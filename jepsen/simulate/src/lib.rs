@@ -41,6 +41,7 @@ mod topology;
 mod trace;
 mod workload;
 mod world;
+mod wrong_clocks;
 
 pub use client_network::{ClientNetwork, WAN_PREFIX};
 pub use faults::{Fault, Interruption, Part, ScheduledFault};

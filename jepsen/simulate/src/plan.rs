@@ -12,10 +12,10 @@ use quorate_types::planted::Bugs;
 use crate::faults::{Fault, KINDS, Kind, ScheduledFault};
 use crate::settings::{Setting, Settings};
 use crate::workload::Workload;
-use crate::{concurrent_faults, lasting_faults};
+use crate::{concurrent_faults, lasting_faults, wrong_clocks};
 
 /// Inclusive bounds of the counts that a seed chooses.
-const NODES: (u64, u64) = (3, 7);
+pub(crate) const NODES: (u64, u64) = (3, 7);
 const CLIENTS: (u64, u64) = (2, 20);
 const LEVELS_NODES_AND_CLIENTS: (u64, u64) = (3, 5);
 const FAULTS: (u64, u64) = (2, 24);
@@ -279,6 +279,7 @@ impl Plan {
         if nodes > settings.replication.max(3) as usize {
             generated.extend(join(seed, options.family, generated.len()));
         }
+        generated.extend(wrong_clocks::plan(seed, options.family, generated.len()));
         let faults = match &options.only {
             Some(only) => chosen(&generated, only),
             None => {

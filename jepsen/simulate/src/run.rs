@@ -247,6 +247,11 @@ async fn run_phases(world: &SharedWorld) -> Vec<Recorder> {
     if world.violations().is_empty() {
         world.check_ledger().await;
     }
+    if world.can_take_more_faults()
+        && let Err(problem) = world.check_corrected_clocks().await
+    {
+        world.report_violation(format!("corrected clocks: {problem}"));
+    }
     if plan.settings.restarts_nodes
         && world.can_take_more_faults()
         && let Err(problem) = rolling_restart(world).await

@@ -43,6 +43,7 @@ situations! {
     QuotaExceeded => "write refused by a quota",
     KeyEvicted => "key evicted",
     CounterExpired => "counter expired",
+    RevisionsAhead => "revisions stayed ahead of corrected clocks",
     LeasedKeyOutlivedTtl => "leased key outlived the default TTL",
     LargestValueWritten => "value of the maximum size written",
 }

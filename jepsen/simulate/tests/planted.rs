@@ -4,11 +4,14 @@
 
 use std::time::Duration;
 
-use quorate_simulate::{Family, Options, Plan, RunHandle, Setting, Workload, run};
-use quorate_types::planted::Bug;
+use quorate_simulate::{
+    Family, Fault, Options, Plan, RunHandle, ScheduledFault, Setting, Workload, run,
+};
+use quorate_types::planted::{Bug, Bugs};
 
 /// Maximum number of seeds to try per bug. The rarest bug appears in about one seed in fifty.
 const SEEDS_MAX: u64 = 300;
+const HOUR_MS: i64 = 3_600_000;
 
 /// Runs seeds with a planted bug until one exposes it.
 fn assert_detected(first: u64, family: Family, work: Workload, bug: Bug) {
@@ -30,6 +33,46 @@ fn find_failing_seed(first: u64, options: &Options) {
         }
     }
     panic!("bug not detected in {SEEDS_MAX} seeds starting at {first}");
+}
+
+/// The problems of three nodes that run the register workload with exactly these faults, all at once.
+fn problems_with(faults: &[Fault], planted: Bugs) -> Vec<String> {
+    let settings = ["keys=2", "pause-millis=20", "ranges=1", "liveness=0"];
+    let options = Options {
+        family: Family::Calm,
+        nodes: Some(3),
+        clients: Some(6),
+        time: Some(Duration::from_secs(5)),
+        workloads: vec![Workload::Registers],
+        settings: settings.map(|text| Setting::parse(text).unwrap()).into(),
+        planted,
+        ..Options::default()
+    };
+    let scheduled = faults
+        .iter()
+        .enumerate()
+        .map(|(number, fault)| ScheduledFault {
+            number,
+            at: Duration::from_millis(500),
+            duration: Duration::from_secs(4),
+            fault: *fault,
+        });
+    let plan = Plan {
+        faults: scheduled.collect(),
+        ..Plan::from_seed(0, &options)
+    };
+    run(&plan, &RunHandle::new(false)).problems
+}
+
+#[test]
+fn ignoring_future_revisions_is_detected() {
+    let faults = [0, 1, 2].map(|node| Fault::ClockSkew(node, HOUR_MS));
+    let problems = problems_with(&faults, Bug::IgnoreFutureRevisions.into());
+    assert!(
+        problems.iter().any(|it| it.starts_with("corrected clocks")),
+        "{problems:?}"
+    );
+    assert_eq!(problems_with(&faults, Bugs::default()), [""; 0]);
 }
 
 #[test]

@@ -1,0 +1,149 @@
+//! Clock errors of minutes to decades, and the check that they leave no damage once they are corrected.
+
+use std::time::Duration;
+
+use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_storage::disk::sim::SeededRng;
+use tokio::time::{Instant, sleep};
+
+use crate::faults::{Fault, ScheduledFault};
+use crate::final_checks::RECOVERY_TIMEOUT;
+use crate::plan::{Family, NODES, TIME_DEFAULT, one_of};
+use crate::request::{Level, PROBE_KEY, get_request, put_request};
+use crate::situations::Situation;
+use crate::workload::Workload;
+use crate::world::{DEFAULT_KEYSPACE, World};
+
+const MINUTE_MS: i64 = 60_000;
+const DAY_MS: i64 = 1_440 * MINUTE_MS;
+const ERRORS_MS: [i64; 6] = [
+    MINUTE_MS,
+    DAY_MS,
+    365 * DAY_MS,
+    3_650 * DAY_MS,
+    -DAY_MS,
+    -18_000 * DAY_MS,
+];
+/// Other clock faults move revisions by less than this.
+const SMALL_LEAD_MAX: Duration = Duration::from_secs(10);
+const RESTART_DELAY: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const TTL: Duration = Duration::from_secs(2);
+
+/// In some seeds, plans one large error with a separate RNG, numbered from `first`. It affects one node or
+/// all, while they run or when they start.
+pub(crate) fn plan(seed: u64, family: Family, first: usize) -> Vec<ScheduledFault> {
+    let mut rng = SeededRng::new(seed ^ 0x1970);
+    let is_enabled = match family {
+        Family::Clocks => rng.percent(70),
+        Family::All => rng.percent(15),
+        _ => false,
+    };
+    let at = Duration::from_micros(rng.below(TIME_DEFAULT.as_micros() as u64 / 2));
+    let duration = Duration::from_millis(1_000 + rng.below(2_500));
+    let (node, error_ms) = (rng.below(NODES.1), one_of(&mut rng, &ERRORS_MS));
+    let (is_everywhere, is_at_start) = (rng.percent(50), rng.percent(50));
+    let wrong = if is_everywhere {
+        0..NODES.1
+    } else {
+        node..node + 1
+    };
+    let mut faults = Vec::new();
+    for node in wrong {
+        faults.push((Fault::ClockSkew(node, error_ms), duration));
+        faults.extend(is_at_start.then_some((Fault::Kill(node), RESTART_DELAY)));
+    }
+    if is_at_start && !is_everywhere {
+        // Of three nodes, only one is left to contradict the wrong clock.
+        faults.push((Fault::Kill(node + 1), duration));
+    }
+    let planned = (first..)
+        .zip(faults)
+        .map(|(number, (fault, duration))| ScheduledFault {
+            number,
+            at,
+            duration,
+            fault,
+        });
+    planned.filter(|_| is_enabled).collect()
+}
+
+impl World {
+    /// Whether the plan sets several clocks far ahead. The nodes must then take that time for the true one.
+    fn may_follow_wrong_clocks(&self) -> bool {
+        let is_ahead = |it: &&ScheduledFault| matches!(it.fault, Fault::ClockSkew(_, MINUTE_MS..));
+        self.plan.faults.iter().filter(is_ahead).count() > 1
+    }
+
+    /// Checks a healed cluster whose clocks were out of bounds.
+    pub(crate) async fn check_corrected_clocks(&self) -> Result<(), String> {
+        if self.truth.lock().are_clocks_in_bounds() {
+            return Ok(());
+        }
+        let processes = self.healthy_nodes().filter_map(|at| self.process(at));
+        let lead = processes
+            .map(|it| it.raft.expiry_clock().lead)
+            .max()
+            .unwrap_or_default();
+        if lead > SMALL_LEAD_MAX && !self.may_follow_wrong_clocks() {
+            return Err(format!("one wrong clock moved revisions ahead by {lead:?}"));
+        }
+        self.reach_if(lead > SMALL_LEAD_MAX, Situation::RevisionsAhead);
+        let workloads = self.plan.workloads.iter();
+        let with_log = workloads.filter(|it| it.mode() != "eventual" && **it != Workload::Etcd);
+        let others = with_log.map(|it| v1::KeyspaceInterval {
+            keyspace: it.keyspace().to_owned(),
+            ..v1::KeyspaceInterval::default()
+        });
+        let snapshot = v1::ScanRequest {
+            keyspace: DEFAULT_KEYSPACE.to_owned(),
+            snapshot_with: others.collect(),
+            limit: 1,
+            ..v1::ScanRequest::default()
+        };
+        self.serve_with_retries(Request::Scan(snapshot)).await?;
+        self.check_expiry().await
+    }
+
+    async fn check_expiry(&self) -> Result<(), String> {
+        let started = Instant::now();
+        let put = v1::PutRequest {
+            ttl_ms: TTL.as_millis() as u64,
+            ..put_request(DEFAULT_KEYSPACE, PROBE_KEY, 0, Level::Linearizable)
+        };
+        self.serve_with_retries(Request::Put(put)).await?;
+        let deadline = Instant::now() + TTL + SMALL_LEAD_MAX;
+        let get = Request::Get(get_request(
+            DEFAULT_KEYSPACE,
+            PROBE_KEY,
+            Level::Linearizable,
+        ));
+        while matches!(self.serve_with_retries(get.clone()).await?, Response::Get(got) if got.found)
+        {
+            if Instant::now() > deadline {
+                return Err(format!("a TTL of {TTL:?} does not expire"));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        match started.elapsed() {
+            lived if lived + POLL_INTERVAL < TTL => {
+                Err(format!("a TTL of {TTL:?} expired after {lived:?}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn serve_with_retries(&self, request: Request) -> Result<Response, String> {
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
+        loop {
+            match self
+                .serve(self.healthy_node(), REQUEST_TIMEOUT, request.clone())
+                .await
+            {
+                Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+                result => return result.map_err(|failure| failure.message),
+            }
+        }
+    }
+}
