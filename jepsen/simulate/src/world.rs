@@ -225,9 +225,14 @@ impl World {
             let geography = self.geography(*work);
             let is_known =
                 |process: Process| process.raft.catalog().cluster_version() >= REGIONS_VERSION;
-            self.eventually("all nodes support regions", READY_TIMEOUT, || {
-                geography.is_none() || self.process(0).is_some_and(is_known)
-            })
+            self.eventually(
+                "all nodes support regions and splits",
+                READY_TIMEOUT,
+                || {
+                    geography.is_none() && self.plan.settings.split_bytes == 0
+                        || self.process(0).is_some_and(is_known)
+                },
+            )
             .await?;
             let request = v1::CreateKeyspaceRequest {
                 geography,

@@ -80,9 +80,24 @@ fn single_lying_sync_is_detected() {
     assert_detected(26, Family::All, Workload::Registers, Bug::LyingSync);
 }
 
+/// An isolated leader whose clock is set back keeps trusting its lease.
 #[test]
 fn wall_clock_lease_is_detected() {
-    assert_detected(184, Family::All, Workload::Registers, Bug::LeaseByWallClock);
+    let bug = Bugs::from(Bug::LeaseByWallClock);
+    let faults = |node| [Fault::Isolate(node), Fault::ClockSkew(node, -HOUR_MS)];
+    let has_stale_read = |node: &u64| {
+        let problems = problems_with(&faults(*node), bug);
+        println!("node {node}: {problems:?}");
+        problems
+            .iter()
+            .any(|it| it.starts_with("receipt: staleness of 0 ms"))
+    };
+    let leader = (0..3)
+        .find(has_stale_read)
+        .expect("a stale linearizable read");
+    // It takes both the bug and the wrong clock.
+    assert_eq!(problems_with(&faults(leader), Bugs::default()), [""; 0]);
+    assert_eq!(problems_with(&[Fault::Isolate(leader)], bug), [""; 0]);
 }
 
 #[test]

@@ -49,6 +49,7 @@ impl FaultyLeases {
         &self,
         raft: &RangeRaft,
         id: u64,
+        commit_index: u64,
         round: impl Future<Output = Result<Barrier, ReadError>>,
     ) -> Result<Barrier, ReadError> {
         let is_leader = raft.server_metrics().borrow_watched().current_leader == Some(id);
@@ -57,7 +58,12 @@ impl FaultyLeases {
             let index = applied.map_or(0, |id| id.index);
             return Ok(Barrier {
                 term: 0,
-                read_index: index,
+                // The metrics lag. Only a wrong clock may make reads by the wall-clock lease stale.
+                read_index: if is_planted(Bug::LeaseByWallClock) {
+                    commit_index
+                } else {
+                    index
+                },
             });
         }
         // The lease starts before the round, so it expires long before any follower votes.

@@ -362,9 +362,11 @@ impl Inner {
             }
         };
         if FaultyLeases::are_planted() {
+            let applied = self.member.applied.borrow().index;
+            let commit_index = applied.max(self.replication.sent_commit_index());
             Box::pin(
                 self.faulty_leases
-                    .wrap_round(&self.raft, self.member.id, round),
+                    .wrap_round(&self.raft, self.member.id, commit_index, round),
             )
             .await
         } else {
