@@ -9,6 +9,7 @@ mod engine_kit;
 mod engine_merge;
 mod engine_model;
 mod engine_running;
+mod engine_space;
 mod engine_successors;
 mod engine_transfer;
 mod fault_disk;

@@ -10,11 +10,14 @@ mod blocking;
 pub mod fault;
 mod lock;
 mod real;
+mod reserved;
 pub mod sim;
+mod space;
 mod worker;
 
 use std::fmt::Debug;
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +27,9 @@ pub use blocking::run_in_background;
 pub use fault::FaultDisk;
 pub use lock::DiskMutex;
 pub use real::RealDisk;
+pub use reserved::{BALLAST_FILE, ReservedDisk};
 pub use sim::SimDisk;
+pub use space::Space;
 pub use worker::{NextStep, Notifier, Worker, WorkerHandle};
 
 /// The usual size of a page in the operating system's page cache.
@@ -92,6 +97,15 @@ pub trait Disk: Send + Sync + Debug {
     /// has its own thread.
     fn give_way(&self) {}
 
+    /// Blocks the calling worker. Has an effect only if the worker has its own thread.
+    fn pause(&self, _time: Duration) {}
+
+    /// The space of the file system that holds `path`, or `None` if it is unknown or unlimited.
+    fn space(&self, path: &Path) -> Option<Space>;
+
+    /// Lets a [`ReservedDisk`] take back the space that it has given up. Call this periodically.
+    fn refill_ballast(&self) {}
+
     /// Monotonic time since an arbitrary origin, for measuring disk latency.
     fn elapsed(&self) -> Duration;
 
@@ -142,6 +156,19 @@ pub trait DiskFile: Send + Sync + Debug {
     /// Preallocates space by writing zeros, for data that will arrive in small writes.
     fn fill(&self, zeros: &[u8], offset: u64) -> io::Result<()> {
         self.write_pages(zeros, offset)
+    }
+
+    /// The space that the file takes, which excludes its holes.
+    fn allocated_bytes(&self) -> io::Result<u64>;
+
+    /// Takes space for `bytes`, extending the file if necessary. Their contents are then unspecified.
+    fn allocate(&self, _bytes: Range<u64>) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Replaces `bytes` with zeros that take no space. The length does not change.
+    fn punch_hole(&self, _bytes: Range<u64>) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Advises the operating system that the synced contents will not be read again.

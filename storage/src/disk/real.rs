@@ -5,20 +5,23 @@
 
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use super::blocking::{is_multi_threaded, run_blocking};
 use super::worker::spawn_thread;
-use super::{DirLock, Disk, DiskFile, Notifier, OpenMode, PAGE_BYTES, Worker, WorkerHandle};
+use super::{DirLock, Disk, DiskFile, Notifier, OpenMode, PAGE_BYTES, Space, Worker, WorkerHandle};
 
 /// The file that is locked to lock its directory.
 const LOCK_FILE: &str = "LOCK";
 /// New directories and files are private to their owner: they hold values, password hashes and the session key.
 const DIR_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
+/// The unit of the block count that `stat` reports.
+const STAT_BLOCK_BYTES: u64 = 512;
 /// Gives about a tenth of a busy thread's CPU share. The work must still finish, because flushes
 /// may be waiting for it.
 #[cfg(target_os = "linux")]
@@ -126,6 +129,22 @@ impl Disk for RealDisk {
         let _ = rustix::process::nice(BACKGROUND_NICENESS);
     }
 
+    fn pause(&self, time: Duration) {
+        std::thread::sleep(time);
+    }
+
+    fn space(&self, path: &Path) -> Option<Space> {
+        let stats = rustix::fs::statvfs(path)
+            .ok()
+            .filter(|stats| stats.f_blocks > 0)?;
+        Some(Space {
+            device: path.metadata().ok()?.dev(),
+            total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
+            free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
+            ..Space::default()
+        })
+    }
+
     fn elapsed(&self) -> Duration {
         static START: LazyLock<Instant> = LazyLock::new(Instant::now);
         START.elapsed()
@@ -222,6 +241,28 @@ impl DiskFile for RealFile {
     fn evict_from_cache(&self) {
         // This is only advice, so a failure is harmless.
         let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
+    }
+
+    fn allocated_bytes(&self) -> io::Result<u64> {
+        Ok(self.file.metadata()?.blocks() * STAT_BLOCK_BYTES)
+    }
+
+    fn allocate(&self, bytes: Range<u64>) -> io::Result<()> {
+        let (len, flags) = (bytes.end - bytes.start, rustix::fs::FallocateFlags::empty());
+        match run_blocking(|| rustix::fs::fallocate(&self.file, flags, bytes.start, len)) {
+            Err(rustix::io::Errno::NOTSUP) => self.write_at(&vec![0; len as usize], bytes.start),
+            result => Ok(result?),
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    fn punch_hole(&self, bytes: Range<u64>) -> io::Result<()> {
+        use rustix::fs::{FallocateFlags, fallocate};
+
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        Ok(run_blocking(|| {
+            fallocate(&self.file, flags, bytes.start, bytes.end - bytes.start)
+        })?)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

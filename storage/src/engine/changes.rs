@@ -283,8 +283,9 @@ struct WriteFilter<'a, 's> {
 impl WriteFilter<'_, '_> {
     /// Processes the next older write, and returns whether to continue with older ones.
     fn push(&mut self, revision: u64, kind: WriteKind<'_>) -> bool {
-        // If one entry wrote a key several times, only the last write was ever visible.
-        if self.newer.is_some_and(|(newer, _)| newer == revision) {
+        // If one entry wrote a key several times, only the last write was ever visible. During a drain
+        // (see `spill`), the file repeats writes of the memtables.
+        if self.newer.is_some_and(|(newer, _)| newer <= revision) {
             return true;
         }
         let deleter = match kind {

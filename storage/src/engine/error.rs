@@ -109,8 +109,8 @@ pub enum EngineError {
     /// The range has been split or merged. Read its keys from the successor ranges.
     #[error("range {range} has been split or merged")]
     Ended { range: u64 },
-    /// A range cannot end yet, because some applied data has not been frozen or flushed.
-    #[error("range {range} cannot be split or merged until its writes are flushed")]
+    /// A range cannot end or be exported yet, because some applied data has not been frozen or flushed.
+    #[error("range {range} cannot be split, merged or exported until its writes are flushed")]
     Unflushed { range: u64 },
     /// The index does not cover the range's rows: it is still being built, or is being dropped.
     #[error("index {index} is not built on this node")]
@@ -208,6 +208,7 @@ impl_from_redb!(
     redb::TableError,
     redb::TransactionError,
     redb::CommitError,
+    redb::CursorError,
     redb::DatabaseError,
     redb::SetDurabilityError
 );

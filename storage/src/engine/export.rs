@@ -209,6 +209,9 @@ impl Export {
     }
 
     fn fill(&mut self) -> Result<(), EngineError> {
+        if self.view.has_spill {
+            return Err(EngineError::Unflushed { range: self.range });
+        }
         while self.pending.len() < BODY_BYTES_MAX && self.advance()? {}
         Ok(())
     }

@@ -6,8 +6,8 @@ use std::fmt;
 use std::mem::ManuallyDrop;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 
 use redb::{Database, ReadableDatabase, ReadableTable, Table, WriteTransaction};
 use tracing_mutex::parkinglot::{Mutex, MutexGuard};
@@ -18,6 +18,7 @@ use super::error::{EngineError, FileDamage};
 use super::flush::Tables;
 use super::pages::{Backend, Pages};
 use super::range::{FlushJob, Range};
+use super::reclaim::Reclaimer;
 use super::record;
 use super::view::{FileView, MetaKind, meta_key};
 use crate::disk::{DirLock, Disk, DiskMutex, Notifier};
@@ -26,11 +27,14 @@ use crate::disk::{DirLock, Disk, DiskMutex, Notifier};
 pub(super) const FILE_RECORD_RANGE: u64 = u64::MAX;
 /// Version of the file's own record once the file has had a delta run.
 const DELTA_FILE_VERSION: u8 = 2;
+/// Version of that record while the file has spilled writes.
+const SPILL_FILE_VERSION: u8 = 3;
 
 /// A file and the ranges in it.
 pub(super) struct EngineFile {
     pub(super) pages: Arc<Pages>,
     pub(super) notifier: Notifier,
+    pub(super) reclaimer: Reclaimer,
     /// The writer lock, held from the start of a write transaction until its view is installed.
     /// `None` once the file is closed.
     open: DiskMutex<Option<OpenDatabase>>,
@@ -54,6 +58,8 @@ struct OpenDatabase {
 struct OpenRanges {
     view: Arc<FileView>,
     ranges: BTreeMap<u64, Arc<Range>>,
+    /// Dropped ranges that still have handles. They get new views too, so that they pin no pages.
+    removed: Vec<Weak<Range>>,
     /// Whether the file has dropped ranges whose data is not removed yet.
     dropping: bool,
 }
@@ -77,6 +83,7 @@ impl EngineFile {
         Ok(Self {
             pages,
             notifier: Notifier::new(),
+            reclaimer: Reclaimer::default(),
             open: DiskMutex::new(Some(OpenDatabase {
                 database,
                 _dir: dir,
@@ -85,6 +92,7 @@ impl EngineFile {
             open_ranges: Mutex::new(OpenRanges {
                 view,
                 ranges: BTreeMap::new(),
+                removed: Vec::new(),
                 dropping,
             }),
             frozen: Mutex::new(BTreeSet::new()),
@@ -93,8 +101,13 @@ impl EngineFile {
 
     /// Notifies the flusher that `range` has frozen data.
     pub(super) fn wake(&self, range: u64) {
-        self.frozen.lock().insert(range);
+        self.mark_frozen(range);
         self.notifier.notify();
+    }
+
+    /// Leaves the frozen data of `range` to the flusher's next round.
+    pub(super) fn mark_frozen(&self, range: u64) {
+        self.frozen.lock().insert(range);
     }
 
     /// The newest committed state.
@@ -137,7 +150,9 @@ impl EngineFile {
     pub(super) fn remove_range(&self, id: u64) -> Option<Arc<Range>> {
         let mut open_ranges = self.open_ranges.lock();
         open_ranges.dropping = true;
-        open_ranges.ranges.remove(&id)
+        let range = open_ranges.ranges.remove(&id)?;
+        open_ranges.removed.push(Arc::downgrade(&range));
+        Some(range)
     }
 
     pub(super) fn has_dropping(&self) -> bool {
@@ -209,14 +224,15 @@ pub(super) struct Writer<'a> {
 impl Drop for Writer<'_> {
     /// redb makes all committed steps durable when it closes the file or commits anything else. If
     /// the final step never happened because of an error or panic, leak the database, so that the
-    /// file is neither closed nor written again and keeps its last durable state.
+    /// file is neither closed nor written again and keeps its last durable state. Nor may other writes
+    /// overtake spilled ones.
     fn drop(&mut self) {
         self.file
             .pages
             .counts
             .incremental_sync
             .store(false, Ordering::Relaxed);
-        if self.is_partial.get()
+        if (self.is_partial.get() || self.view().has_spill)
             && let Some(OpenDatabase { database, .. }) = self.open.take()
         {
             let _never_closed = ManuallyDrop::new(database);
@@ -225,6 +241,10 @@ impl Drop for Writer<'_> {
 }
 
 impl Writer<'_> {
+    pub(super) fn file(&self) -> &EngineFile {
+        self.file
+    }
+
     fn database(&self) -> &Database {
         let open = self.open.as_ref();
         &open
@@ -322,6 +342,13 @@ impl Writer<'_> {
             if Some(*id) != except {
                 let job = jobs.iter().find(|job| job.range.id == *id);
                 freed += range.install(view.clone(), job);
+            }
+        }
+        open_ranges.removed.retain(|range| range.strong_count() > 0);
+        for range in open_ranges.removed.iter().filter_map(Weak::upgrade) {
+            // Until it is marked, it must keep reading its rows.
+            if range.state.read().dropped {
+                range.install(view.clone(), None);
             }
         }
         drop(open_ranges);
@@ -500,7 +527,7 @@ impl FileRecord {
 
     fn decode(stored: &[u8]) -> Result<Self, EngineError> {
         let name = file_record_key();
-        let bytes = record::decode_versioned(&name, DELTA_FILE_VERSION, stored)?;
+        let bytes = record::decode_versioned(&name, SPILL_FILE_VERSION, stored)?;
         let (files, rest) = bytes
             .split_first_chunk()
             .ok_or_else(|| EngineError::corrupt(&name, "too short"))?;
@@ -519,13 +546,34 @@ impl FileRecord {
 pub(super) fn require_delta_support(
     meta: &mut Table<'_, &'static [u8], &'static [u8]>,
 ) -> Result<(), EngineError> {
+    set_version(meta, DELTA_FILE_VERSION)
+}
+
+/// Records whether the file has spilled writes. While it does, releases that would ignore them reject it.
+pub(super) fn record_spill(
+    meta: &mut Table<'_, &'static [u8], &'static [u8]>,
+    has_spill: bool,
+) -> Result<(), EngineError> {
+    let runs = meta_key(FILE_RECORD_RANGE, MetaKind::DeltaList, &[]);
+    let version = match (has_spill, meta.get(runs.as_slice())?.is_some()) {
+        (true, _) => SPILL_FILE_VERSION,
+        (false, true) => DELTA_FILE_VERSION,
+        (false, false) => record::RECORD_VERSION,
+    };
+    set_version(meta, version)
+}
+
+fn set_version(
+    meta: &mut Table<'_, &'static [u8], &'static [u8]>,
+    version: u8,
+) -> Result<(), EngineError> {
     let name = file_record_key();
     let missing = || EngineError::corrupt(&name, "missing file record");
     let stored = meta.get(name.as_slice())?.ok_or_else(missing)?;
-    let bytes = record::decode_versioned(&name, DELTA_FILE_VERSION, stored.value())?;
-    let raised = record::encode_versioned(&name, DELTA_FILE_VERSION, bytes);
+    let bytes = record::decode_versioned(&name, SPILL_FILE_VERSION, stored.value())?;
+    let changed = record::encode_versioned(&name, version, bytes);
     drop(stored);
-    meta.insert(name.as_slice(), raised.as_slice())?;
+    meta.insert(name.as_slice(), changed.as_slice())?;
     Ok(())
 }
 

@@ -14,15 +14,18 @@ use redb::{Table, WriteTransaction};
 
 use super::delta::{self, Compactor, RowTables, RunList, StoredRecord};
 use super::error::EngineError;
-use super::file::{EngineFile, Writer};
-use super::flush_rows;
+use super::file::{self, EngineFile, Writer};
+use super::flush_rows::{self, FlushRow};
 use super::flush_selection;
+use super::free_space::{RETRY_INTERVAL, SPACE_FACTOR};
 use super::gc::{self, GcProgress};
 use super::history::{HISTORY, HistoryKey, RunWriter};
 use super::index::{self, Entries};
 use super::memtable::Slots;
+use super::pages::BLOCK_BYTES;
 use super::range::{FlushJob, FrozenData};
-use super::record::{self, Ending, Record};
+use super::record::{self, Ending, RangeMeta, Record};
+use super::spill;
 use super::store::{SharedState, StopMode};
 use super::table::RangeTable;
 use super::view::{META, MetaKind, meta_key};
@@ -42,6 +45,8 @@ pub(super) struct Flusher {
     pub(super) file: Arc<EngineFile>,
     pub(super) common: Arc<SharedState>,
     pub(super) compactor: Compactor,
+    /// Whether the last round left work undone for lack of space.
+    pub(super) lacks_space: bool,
 }
 
 impl Worker for Flusher {
@@ -61,6 +66,9 @@ impl Worker for Flusher {
         let round = || self.round(stop == StopMode::Running);
         match catch_unwind(AssertUnwindSafe(round)) {
             Ok(Ok(true)) => NextStep::Again,
+            Ok(Ok(false)) if self.lacks_space && stop == StopMode::Running => {
+                NextStep::WaitTimeout(RETRY_INTERVAL)
+            }
             Ok(Ok(false)) => match self.compactor.time_until_idle() {
                 Some(time) if stop == StopMode::Running => NextStep::WaitTimeout(time),
                 _ => idle,
@@ -85,18 +93,21 @@ impl Flusher {
         if !run_maintenance {
             return flush(file, common);
         }
-        let is_converting =
+        let may_grow = common.space.allows_background_work();
+        let is_unconverted =
             common.format_upgrade_allowed.load(Ordering::Relaxed) && !file.pages.is_aligned();
+        let is_converting = is_unconverted && may_grow;
         if is_converting {
             file.writer()?.convert_group()?;
         }
-        let has_compacted = self.compactor.step(file, &common.options)?;
-        if self.compactor.is_behind() {
+        let has_compacted = may_grow && self.compactor.step(file, &common.options)?;
+        if may_grow && self.compactor.is_behind() {
             return Ok(true);
         }
-        if flush(file, common)? | index::step(file, common)? {
+        if flush(file, common)? | index::step(file, common, may_grow)? {
             return Ok(true);
         }
+        self.lacks_space = !may_grow || file.has_frozen();
         Ok(gc::step(file, common)? || has_compacted || is_converting)
     }
 }
@@ -111,7 +122,7 @@ impl RangeTable {
     /// The engine is closed or has failed. As with any flush, a new error fails the engine.
     pub async fn flush_urgently(&self) -> Result<(), EngineError> {
         let engine = &self.engine;
-        engine.common.check()?;
+        let _claim = self.claim_for_flush().await?;
         let Some(frozen) = self.range.frozen_data() else {
             return Ok(());
         };
@@ -134,7 +145,8 @@ impl RangeTable {
 
 /// Flushes frozen data of the file's ranges. Returns whether there was any.
 fn flush(file: &EngineFile, common: &SharedState) -> Result<bool, EngineError> {
-    let frozen = flush_selection::take_and_prefetch(file, common)?;
+    let mut claim = common.space.claim();
+    let frozen = flush_selection::take_and_prefetch(file, common, &mut claim)?;
     if frozen.is_empty() {
         return Ok(false);
     }
@@ -149,10 +161,11 @@ fn write_frozen(
     urgency: Urgency,
     common: &SharedState,
 ) -> Result<(), EngineError> {
+    let deferred: Vec<_> = frozen.into_iter().map(FrozenData::defer_job).collect();
     let writer = file.writer()?;
     // Another flush, a split, an import or a drop may have held the lock in the meantime.
-    let open = frozen.into_iter().filter(|it| file.is_open(&it.range));
-    let jobs: Vec<_> = open.filter_map(FrozenData::into_job).collect();
+    let jobs = deferred.into_iter().filter_map(|job| job());
+    let jobs: Vec<_> = jobs.filter(|job| file.is_open(&job.range)).collect();
     if !jobs.is_empty() {
         let (transaction, flush) = Flush::write(&writer, &jobs, urgency, common)?;
         flush.finish(writer.commit(transaction, &jobs)?);
@@ -168,7 +181,7 @@ pub(super) struct Flush<'a> {
 }
 
 impl<'a> Flush<'a> {
-    /// Writes all jobs. Returns the transaction whose commit makes them durable.
+    /// Writes all jobs. Returns the transaction whose commit completes the flush.
     pub(super) fn write(
         writer: &Writer<'_>,
         jobs: &'a [FlushJob],
@@ -187,8 +200,12 @@ impl<'a> Flush<'a> {
         let is_scattered = |job: &FlushJob| scattered.iter().any(|it| it.range.id == job.range.id);
         let others = jobs.iter().filter(|job| !is_scattered(job));
         let to_run = scattered.iter().map(|job| (*job, Target::DeltaRun));
+        let mut budget = CopyBudget {
+            bytes_left: common.space.copy_bytes_max(),
+            has_spilled: false,
+        };
         for (job, target) in to_run.chain(others.map(|job| (job, Target::Current))) {
-            transaction = flush_memtables(writer, transaction, job, target, common)?;
+            transaction = flush_memtables(writer, transaction, job, target, &mut budget, common)?;
         }
         let mut collected = Vec::new();
         let mut tables = writer.tables(&transaction)?;
@@ -203,6 +220,12 @@ impl<'a> Flush<'a> {
             collected.push(next);
         }
         drop(tables);
+        if budget.has_spilled {
+            file::record_spill(&mut writer.tables(&transaction)?.meta, true)?;
+            writer.commit(transaction, &[])?;
+            spill::drain(writer, common)?;
+            transaction = writer.begin()?;
+        }
         let flush = Flush {
             jobs,
             collected,
@@ -223,9 +246,39 @@ impl<'a> Flush<'a> {
 
 /// Where a flush stores the newest versions of a memtable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Target {
+pub(super) enum Target {
     Current,
     DeltaRun,
+}
+
+/// Where the rows of one range are written.
+#[derive(Clone, Copy)]
+pub(super) struct Destination {
+    range: u64,
+    floor: u64,
+    /// The lowest name of a new history run.
+    through: u64,
+    target: Target,
+}
+
+impl Destination {
+    /// The destination of writes up to `last_revision`.
+    pub(super) fn new(range: u64, meta: &RangeMeta, last_revision: u64, target: Target) -> Self {
+        // The new run must sort after the runs of all ancestor ranges.
+        let ancestors = meta.ancestors.iter().map(|ancestor| ancestor.last_run + 1);
+        Self {
+            range,
+            floor: meta.floor,
+            through: ancestors.fold(last_revision, u64::max),
+            target,
+        }
+    }
+}
+
+/// The space that a flush may still take for copies of existing pages and values. It spills the rest.
+struct CopyBudget {
+    bytes_left: u64,
+    has_spilled: bool,
 }
 
 /// Writes a job's memtables in steps. Returns the transaction to continue with.
@@ -234,40 +287,65 @@ fn flush_memtables(
     mut transaction: WriteTransaction,
     job: &FlushJob,
     target: Target,
+    budget: &mut CopyBudget,
     common: &SharedState,
 ) -> Result<WriteTransaction, EngineError> {
     let step = common.options.flush_step_rows.max(1);
-    // The new run must sort after the runs of all ancestor ranges.
-    let ancestors = job
-        .meta
-        .ancestors
-        .iter()
-        .map(|ancestor| ancestor.last_run + 1);
-    let revisions = job.tables.iter().map(|table| table.last_revision());
-    let through = ancestors.chain(revisions).max().unwrap_or(0);
+    let last_revision = job.tables.iter().map(|table| table.last_revision()).max();
+    let destination = Destination::new(job.range.id, &job.meta, last_revision.unwrap_or(0), target);
     let mut rows = flush_rows::merge(&job.tables).peekable();
     while rows.peek().is_some() {
-        let mut tables = writer.tables(&transaction)?;
-        let mut row_writer = RowWriter {
-            rows: &mut tables.rows,
-            target,
-            run: RunWriter::new(&mut tables.history, job.range.id, through),
-            index: &mut tables.index,
-            range: job.range.id,
-            floor: job.meta.floor,
-            buffer: Vec::new(),
-            appends: Vec::new(),
-        };
-        for row in rows.by_ref().take(step) {
-            row_writer.flush_key(row.key, &row.slots, row.stored)?;
+        if budget.bytes_left == 0 {
+            budget.has_spilled = true;
+            spill::append(&transaction, job.range.id, rows)?;
+            break;
         }
-        row_writer.finish()?;
-        drop(tables);
+        let next = rows.by_ref().take(step);
+        let copied = write_rows(
+            &mut writer.tables(&transaction)?,
+            next,
+            destination,
+            budget.bytes_left,
+        )?;
+        budget.bytes_left = budget.bytes_left.saturating_sub(copied);
         if rows.peek().is_some() {
             transaction = writer.commit_step(transaction)?;
         }
     }
     Ok(transaction)
+}
+
+/// Writes rows until the copies of existing data reach `copy_bytes_max`. Returns an upper bound on their size.
+pub(super) fn write_rows<'a>(
+    tables: &mut Tables<'_>,
+    mut rows: impl Iterator<Item = FlushRow<'a>>,
+    Destination {
+        range,
+        floor,
+        through,
+        target,
+    }: Destination,
+    copy_bytes_max: u64,
+) -> Result<u64, EngineError> {
+    let mut row_writer = RowWriter {
+        rows: &mut tables.rows,
+        target,
+        run: RunWriter::new(&mut tables.history, range, through),
+        index: &mut tables.index,
+        range,
+        floor,
+        buffer: Vec::new(),
+        appends: Vec::new(),
+        copied_bytes: 0,
+    };
+    while row_writer.copied_bytes < copy_bytes_max
+        && let Some(row) = rows.next()
+    {
+        row_writer.flush_key(row.key, &row.slots, row.stored)?;
+    }
+    let copied_bytes = row_writer.copied_bytes;
+    row_writer.finish()?;
+    Ok(copied_bytes)
 }
 
 /// The tables of a file, open for writing.
@@ -326,6 +404,8 @@ struct RowWriter<'f, 't> {
     /// Keys and records for the delta run. They are written after the step's lookups, because each
     /// cache miss makes redb write out a dirty page, which would be the run's unfinished leaf.
     appends: Vec<(&'f [u8], Vec<u8>)>,
+    /// Assumes that each row that is written in place is on a different page.
+    copied_bytes: u64,
 }
 
 impl<'f> RowWriter<'f, '_> {
@@ -353,10 +433,14 @@ impl<'f> RowWriter<'f, '_> {
                     self.appends.push((key, self.buffer.clone()));
                     self.rows.get_prefetched(key, prefetched)?
                 } else {
+                    self.copied_bytes += BLOCK_BYTES as u64;
                     self.rows.insert(key, &self.buffer)?
                 }
             }
-            None => self.rows.remove(key)?,
+            None => {
+                self.copied_bytes += BLOCK_BYTES as u64;
+                self.rows.remove(key)?
+            }
         };
         let stored = (key, old.as_ref().map(delta::ReplacedRecord::value));
         self.index
@@ -387,6 +471,7 @@ impl<'f> RowWriter<'f, '_> {
         if let Some(old) = old
             && ending(0).revision > self.floor
         {
+            self.copied_bytes += old.value().len() as u64 * SPACE_FACTOR;
             let record = record::decode(key, old.value())?;
             self.run.add(key, record, ending(0))?;
         }
@@ -394,7 +479,7 @@ impl<'f> RowWriter<'f, '_> {
     }
 }
 
-fn to_record(version: &super::Version, author: Author) -> Record<'_> {
+pub(super) fn to_record(version: &super::Version, author: Author) -> Record<'_> {
     Record {
         author,
         revision: version.revision,

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use super::delta;
 use super::error::EngineError;
 use super::file::EngineFile;
+use super::free_space::Claim;
 use super::range::{FrozenData, Range};
 use super::store::SharedState;
 
@@ -16,17 +17,18 @@ const FLUSH_BYTES_TARGET: usize = 24 << 20;
 const POSTPONED_BYTES_MIN: usize = 1 << 20;
 
 /// Takes the data for the next flush. Call this without the writer lock. Ranges that are left out stay
-/// marked as frozen.
+/// marked as frozen. That includes those for which `claim` finds no space.
 pub(super) fn take_and_prefetch(
     file: &EngineFile,
     common: &SharedState,
+    claim: &mut Claim<'_>,
 ) -> Result<Vec<FrozenData>, EngineError> {
     let mut taken = Vec::new();
-    take_more(file, &mut taken);
+    take_more(file, &mut taken, claim);
     if prefetch(&taken, common)? && !common.has_memory_pressure() {
         // Ranges that become due together freeze moments apart. Let them share one delta run.
         let prefetched = taken.len();
-        take_more(file, &mut taken);
+        take_more(file, &mut taken, claim);
         prefetch(&taken[prefetched..], common)?;
     }
     taken.sort_by_key(|frozen| frozen.range.id);
@@ -34,7 +36,7 @@ pub(super) fn take_and_prefetch(
 }
 
 /// Adds the frozen data of ranges that are not in `taken` yet. Those that have waited longest go first.
-fn take_more(file: &EngineFile, taken: &mut Vec<FrozenData>) {
+fn take_more(file: &EngineFile, taken: &mut Vec<FrozenData>, claim: &mut Claim<'_>) {
     let ranges = file.take_frozen();
     let mut waiting: Vec<_> = ranges.iter().filter_map(Range::frozen_data).collect();
     waiting.sort_by_cached_key(|frozen| Reverse(frozen.range.postponed.load(Ordering::Relaxed)));
@@ -48,6 +50,8 @@ fn take_more(file: &EngineFile, taken: &mut Vec<FrozenData>) {
         } else if bytes >= FLUSH_BYTES_TARGET && frozen.bytes() >= POSTPONED_BYTES_MIN {
             frozen.range.postponed.fetch_add(1, Ordering::Relaxed);
             file.wake(id);
+        } else if !claim.try_add_flush(&frozen.tables) {
+            file.mark_frozen(id);
         } else {
             frozen.range.postponed.store(0, Ordering::Relaxed);
             bytes += frozen.bytes();

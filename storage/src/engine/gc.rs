@@ -78,13 +78,23 @@ fn remove_history(
         let (_, run, key, complement) = name.value();
         to_remove.push((run, Bytes::copy_from_slice(key), complement));
     }
-    for (run, key, complement) in &to_remove {
+    remove_blocks(tables, range, &to_remove)?;
+    Ok(to_remove.len())
+}
+
+/// Removes blocks of the range's history, each given by its run, key and complemented revision.
+pub(super) fn remove_blocks(
+    tables: &mut Tables<'_>,
+    range: u64,
+    blocks: &[(u64, Bytes, u64)],
+) -> Result<(), EngineError> {
+    for (run, key, complement) in blocks {
         let name = (range, *run, key.as_ref(), *complement);
         if let Some(block) = tables.history.remove(name)? {
             tables.index.remove_block((range, *run), block.value())?;
         }
     }
-    Ok(to_remove.len())
+    Ok(())
 }
 
 /// Performs one collection step: part of a dropped range, or old history. Returns whether there may
@@ -102,6 +112,8 @@ pub(super) fn step(file: &EngineFile, common: &SharedState) -> Result<bool, Engi
         let collected = range.collected.load(Ordering::Relaxed);
         let next = next_run(&view.history, range.id, collected)?;
         if next.is_some_and(|run| run <= meta.floor) {
+            // The view would pin pages while this waits for the writer lock.
+            drop(view);
             collect_range(file, common, &range)?;
             return Ok(true);
         }

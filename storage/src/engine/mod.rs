@@ -9,6 +9,7 @@
 //! - `view` is a read snapshot of a file, and `history` stores superseded versions in it.
 //! - `scan` merges all of these, and `changes` lists the writes after a revision.
 //! - `flush` writes memtables to a file, and `gc` removes obsolete data.
+//! - `free_space` and `spill` keep flushes within the free space, and `reclaim` returns unused space.
 //! - `delta` stores the live rows, and buffers random writes in sorted runs.
 //! - `split` and `merge` split and merge ranges, and `split_point` finds a range's size and midpoint.
 //! - `index` implements secondary indexes.
@@ -24,6 +25,7 @@ mod flush;
 mod flush_rows;
 mod flush_selection;
 mod flush_timer;
+mod free_space;
 mod gc;
 mod hash;
 mod history;
@@ -33,9 +35,11 @@ mod memtable;
 mod merge;
 mod pages;
 mod range;
+mod reclaim;
 mod record;
 mod scan;
 mod sort_key;
+mod spill;
 mod split;
 mod split_point;
 mod store;
@@ -51,8 +55,10 @@ pub use changes::{Changes, KeyWrite};
 pub use delta::DeltaOptions;
 pub use error::{EngineError, FileDamage};
 pub use export::Export;
+pub use free_space::SPACE_FACTOR;
 pub use hash::StateHash;
 pub use index::{IndexPage, IndexProgress, IndexRequest};
+pub use reclaim::Reclaim;
 pub use record::{Ancestor, RangeMeta};
 pub use scan::{ScanPage, ScanRequest};
 pub use split::Successor;
@@ -143,6 +149,8 @@ pub struct EngineOptions {
     /// Maximum records that garbage collection removes in one write transaction. History is removed
     /// in blocks of many records, so its limit is a sixteenth as many blocks.
     pub collect_records_max: usize,
+    /// A file keeps its free blocks until they have this many bytes; see [`Engine::reclaim_space`].
+    pub reclaim_bytes_min: u64,
     /// Settings of delta runs; see [`Engine::upgrade_format`].
     pub deltas: DeltaOptions,
 }
@@ -166,6 +174,7 @@ impl Default for EngineOptions {
             flush_interval: Duration::from_secs(5),
             flush_step_rows: 2048,
             collect_records_max: 4096,
+            reclaim_bytes_min: 2 << 20,
             deltas: DeltaOptions::default(),
         }
     }

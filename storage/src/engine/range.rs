@@ -97,10 +97,11 @@ impl FrozenData {
         self.tables.iter().map(|table| table.bytes()).sum()
     }
 
-    /// Returns a job for the part of this data that still awaits a flush, if there is any. Call this
-    /// under the file's writer lock.
-    pub(super) fn into_job(self) -> Option<FlushJob> {
-        self.range.flush_job_before(self.before)
+    /// Releases the view. The result returns a job for the part of this data that still awaits a flush, if
+    /// there is any. Call it under the file's writer lock.
+    pub(super) fn defer_job(self) -> impl FnOnce() -> Option<FlushJob> {
+        let Self { range, before, .. } = self;
+        move || range.flush_job_before(before)
     }
 }
 

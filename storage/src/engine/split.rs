@@ -48,7 +48,7 @@ impl RangeTable {
     /// # Errors
     /// [`EngineError::Unflushed`] if some applied data is not frozen; or as [`RangeTable::get`].
     pub async fn end(&self, successors: Vec<Successor>) -> Result<(), EngineError> {
-        self.engine.common.check()?;
+        let _claim = self.claim_for_flush().await?;
         let (engine, range) = (self.engine.clone(), self.range.clone());
         let ended = self
             .engine

@@ -17,12 +17,13 @@ use super::error::EngineError;
 use super::file::{self, EngineFile};
 use super::flush::Flusher;
 use super::flush_timer::Ticker;
+use super::free_space::FreeSpace;
 use super::range::Range;
 use super::record::RangeMeta;
 use super::table::RangeTable;
 use super::view::MetaKind;
-use super::{EngineOptions, gc};
-use crate::disk::{Disk, Notifier, WorkerHandle, run_blocking, run_in_background};
+use super::{EngineOptions, gc, spill};
+use crate::disk::{Disk, Notifier, Space, WorkerHandle, run_blocking, run_in_background};
 
 /// The shutdown mode of the workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +38,7 @@ pub(super) enum StopMode {
 #[derive(Debug)]
 pub(super) struct SharedState {
     pub(super) options: EngineOptions,
+    pub(super) space: FreeSpace,
     /// Number of the current tick, see [`Ticker`].
     pub(super) tick: AtomicU64,
     /// Whether the ticker is ticking (or about to).
@@ -59,9 +61,10 @@ pub(super) struct SharedState {
 }
 
 impl SharedState {
-    fn new(options: EngineOptions) -> Self {
+    fn new(options: EngineOptions, space: FreeSpace) -> Self {
         Self {
             options,
+            space,
             tick: AtomicU64::new(1),
             ticking: AtomicBool::new(false),
             pressure_signalled: AtomicBool::new(false),
@@ -121,6 +124,10 @@ impl SharedState {
             .fetch_add(freed as u64, Ordering::Relaxed);
         metrics::counter!("quorate_engine_flushes_total").increment(1);
         metrics::counter!("quorate_engine_flushed_rows_total").increment(rows as u64);
+    }
+
+    pub(super) fn flushed_bytes(&self) -> u64 {
+        self.flushed_bytes.load(Ordering::Relaxed)
     }
 
     pub(super) fn stop(&self) -> StopMode {
@@ -329,7 +336,10 @@ impl Engine {
         })?;
         let files = file::open_all(&disk, dir, &options, &Arc::from(lock))?;
         let inner = Inner {
-            common: Arc::new(SharedState::new(options)),
+            common: Arc::new(SharedState::new(
+                options,
+                FreeSpace::new(disk.clone(), dir.to_owned()),
+            )),
             files,
             inherited: RwLock::default(),
             ticker: Notifier::new(),
@@ -337,6 +347,7 @@ impl Engine {
             disk: disk.clone(),
         };
         for file in &inner.files {
+            spill::drain(&file.writer()?, &inner.common)?;
             for (range, _) in file.view().ranges(MetaKind::Range)? {
                 inner.set_file(range, file);
             }
@@ -363,6 +374,7 @@ impl Engine {
             let flusher = Flusher {
                 file: file.clone(),
                 compactor: Compactor::default(),
+                lacks_space: false,
                 common: common.clone(),
             };
             let name = format!("engine-{number}");
@@ -567,7 +579,40 @@ impl Engine {
 
     /// Memory freed by flushes since the engine was opened, in bytes.
     pub fn flushed_bytes(&self) -> u64 {
-        self.inner.common.flushed_bytes.load(Ordering::Relaxed)
+        self.inner.common.flushed_bytes()
+    }
+
+    /// The space of the engine's file system, if it is known.
+    pub fn space(&self) -> Option<Space> {
+        self.inner.common.space.sample()
+    }
+
+    /// The space that the files take, in bytes.
+    pub fn size_bytes(&self) -> u64 {
+        self.inner
+            .files
+            .iter()
+            .map(|file| file.pages.allocated_bytes())
+            .sum()
+    }
+
+    /// [`Engine::size_bytes`] without the free blocks that the last [`Engine::reclaim_space`] has kept.
+    pub fn used_bytes(&self) -> u64 {
+        let unused = self
+            .inner
+            .files
+            .iter()
+            .map(|file| file.reclaimer.unused_bytes.load(Ordering::Relaxed));
+        self.size_bytes().saturating_sub(unused.sum())
+    }
+
+    /// Asks the writers of all ranges with unfrozen changes to freeze them now.
+    pub fn request_flushes(&self) {
+        for range in self.inner.files.iter().flat_map(|file| file.ranges()) {
+            if range.dirty_since_tick.load(Ordering::Relaxed) != 0 {
+                range.set_due();
+            }
+        }
     }
 
     /// The fatal error that stopped the engine from writing, if any. The node should shut down;

@@ -456,15 +456,20 @@ impl RangeTable {
         }
         let (view, lineage) = (state.view.clone(), state.lineage(self.range.id));
         drop(state);
-        // Read extra entries, because deletes of missing keys are filtered out below.
-        let wanted = limit.saturating_add(entries.len());
+        // During a drain (see `spill`), the file repeats writes of the memtables.
+        let repeated = if view.has_spill { &entries[..] } else { &[] };
+        let repeated_from = repeated.last().map(|oldest| oldest.revision);
+        // The memtables' entries do not count, because deletes of missing keys are filtered out below.
+        let (wanted, mut stored) = (limit.saturating_add(repeated.len()), Vec::new());
         self.engine.fail_on_fatal(view.key_history(
             (&lineage, key),
             floor,
             wanted,
             bytes_max,
-            &mut entries,
+            &mut stored,
         ))?;
+        stored.retain(|entry| repeated_from.is_none_or(|first| entry.revision < first));
+        entries.extend(stored);
         let mut readable = readable_history(entries, floor);
         readable.truncate(limit);
         Ok(readable)

@@ -14,6 +14,7 @@ use super::error::EngineError;
 use super::history::{self, HISTORY, HistoryKey, Lineage, Run, RunReader};
 use super::index::{self, ENTRIES, EntryKey, Indexes};
 use super::record::{self, RangeMeta};
+use super::spill::SPILL;
 use super::{HistoryEntry, Version};
 
 /// Metadata of the ranges and of the file.
@@ -56,6 +57,8 @@ pub(super) struct FileView {
     pub(super) indexes: Indexes,
     /// `None` if the file has never had an index.
     pub(super) entries: Option<ReadOnlyTable<EntryKey, u64>>,
+    /// Whether a flush has committed its position, but not yet applied all its writes; see `spill`.
+    pub(super) has_spill: bool,
     /// Whether the file has any history. If not, history lookups are skipped.
     has_history: bool,
 }
@@ -76,8 +79,13 @@ impl FileView {
             Err(TableError::TableDoesNotExist(_)) => None,
             entries => Some(entries?),
         };
+        let has_spill = match transaction.open_table(SPILL) {
+            Err(TableError::TableDoesNotExist(_)) => false,
+            table => table.map(|_| true)?,
+        };
         Ok(Self {
             indexes,
+            has_spill,
             entries,
             rows: RowSnapshot::open(transaction, &meta, known)?,
             has_history: !history.is_empty()?,

@@ -196,6 +196,9 @@ impl Committer {
             self.allocator.prepare_step();
             return Ok(NextStep::Again);
         }
+        if self.shared.is_compact.load(Ordering::Relaxed) && self.shrink()? {
+            return Ok(NextStep::Again);
+        }
         if !status.has_lazy && !self.unsealed {
             let spares = self.allocator.spares();
             spares.remove_expired()?;
@@ -206,6 +209,23 @@ impl Committer {
         // The bell rings only for new work, so a step that finds none means the delay has elapsed.
         self.has_waited = true;
         Ok(NextStep::WaitTimeout(self.shared.options.lazy_delay))
+    }
+
+    /// Frees space that would otherwise wait for further requests. Returns whether there was any work.
+    fn shrink(&mut self) -> Result<bool, LogError> {
+        // A restart leaves segments that no batch has reclaimed yet.
+        self.maintain_segments()?;
+        if !self.moves.is_empty() {
+            return Ok(true);
+        }
+        if self.allocator.first_needed(&self.live) <= self.first_needed {
+            return self.allocator.spares().remove_surplus();
+        }
+        // A batch must record that the old segments are free. It needs no records.
+        self.start_batch();
+        self.write_batch(0)?;
+        self.phase = Phase::Sync;
+        Ok(true)
     }
 
     /// Builds a batch from the pending moves and as many requests as fit, and writes it.
@@ -396,6 +416,9 @@ impl Committer {
     fn maintain_segments(&mut self) -> Result<(), LogError> {
         self.allocator.reclaim(self.first_needed)?;
         self.allocator.spares().remove_expired()?;
+        if self.shared.is_compact.load(Ordering::Relaxed) {
+            self.allocator.spares().remove_surplus()?;
+        }
         if self.moves.is_empty()
             && let Some(oldest) = self.allocator.segment_to_compact(&self.live)
         {
@@ -438,7 +461,13 @@ impl Worker for Committer {
         if self.stopped {
             return NextStep::Stop;
         }
-        self.try_step().unwrap_or_else(|error| {
+        let next = self.try_step();
+        let spare_bytes = self.allocator.spare_bytes();
+        self.shared
+            .counts
+            .spare_bytes
+            .store(spare_bytes, Ordering::Relaxed);
+        next.unwrap_or_else(|error| {
             self.fail(error);
             NextStep::Stop
         })

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tokio::sync::watch;
 use tracing_mutex::parkinglot::RwLock;
@@ -17,7 +17,7 @@ use super::scan::{LogEnd, Position, walk};
 use super::segment::{LogDir, Segment, Segments};
 use super::segment_allocator::SegmentAllocator;
 use super::{Done, LogError, LogIdentity, LogOptions};
-use crate::disk::{DirLock, Disk, Notifier, OpenMode, WorkerHandle};
+use crate::disk::{DirLock, Disk, Notifier, OpenMode, Space, WorkerHandle};
 
 /// A handle to a node's open WAL. Clones share the same log, which closes when the last handle, including
 /// group handles, is dropped.
@@ -29,6 +29,7 @@ pub struct NodeLog {
 struct Inner {
     shared: Arc<Shared>,
     worker: WorkerHandle,
+    dir: LogDir,
 }
 
 impl std::fmt::Debug for Inner {
@@ -54,6 +55,8 @@ pub(super) struct Shared {
     pub(super) segments: Segments,
     pub(super) failure: watch::Sender<Option<Arc<LogError>>>,
     pub(super) counts: Counts,
+    /// See [`NodeLog::keep_compact`].
+    pub(super) is_compact: AtomicBool,
 }
 
 /// The counters behind [`LogStats`].
@@ -66,6 +69,7 @@ pub(super) struct Counts {
     pub(super) moved_records: AtomicU64,
     pub(super) recovered_sequence: AtomicU64,
     pub(super) synced_sequence: AtomicU64,
+    pub(super) spare_bytes: AtomicU64,
 }
 
 impl Counts {
@@ -122,7 +126,7 @@ impl NodeLog {
         let segments = Segments::default();
         *segments.write() = recovered.segments;
         let allocator = SegmentAllocator::new(
-            dir,
+            dir.clone(),
             identity,
             options.clone(),
             Arc::clone(&segments),
@@ -140,6 +144,7 @@ impl NodeLog {
             segments,
             failure: watch::Sender::new(None),
             counts: Counts::default(),
+            is_compact: AtomicBool::new(false),
             options,
         });
         let mut committer = Committer::new(
@@ -154,7 +159,11 @@ impl NodeLog {
             .spawn("log-commit", notifier, Box::new(committer))
             .map_err(LogError::disk("start the commit worker"))?;
         Ok(Self {
-            inner: Arc::new(Inner { shared, worker }),
+            inner: Arc::new(Inner {
+                shared,
+                worker,
+                dir,
+            }),
         })
     }
 
@@ -217,6 +226,37 @@ impl NodeLog {
             recovered_sequence: get(&shared.counts.recovered_sequence),
             synced_sequence: get(&shared.counts.synced_sequence),
         }
+    }
+
+    /// The size of the log's files in bytes, including those that are kept for reuse.
+    pub fn size_bytes(&self) -> u64 {
+        let shared = &self.inner.shared;
+        let segments: u64 = shared
+            .segments
+            .read()
+            .values()
+            .map(|segment| segment.bytes)
+            .sum();
+        segments + shared.counts.spare_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The space of the log's file system, if it is known.
+    pub fn space(&self) -> Option<Space> {
+        self.inner.dir.disk.space(&self.inner.dir.path)
+    }
+
+    /// Sets whether the log deletes free segments at once, instead of keeping them for reuse. Its users should
+    /// then also purge early.
+    pub fn keep_compact(&self, is_compact: bool) {
+        let shared = &self.inner.shared;
+        if !shared.is_compact.swap(is_compact, Ordering::Relaxed) && is_compact {
+            shared.queue.wake();
+        }
+    }
+
+    /// See [`NodeLog::keep_compact`].
+    pub fn is_compact(&self) -> bool {
+        self.inner.shared.is_compact.load(Ordering::Relaxed)
     }
 
     /// The failure that stopped the log from accepting writes, if any. Reads still work.

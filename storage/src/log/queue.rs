@@ -117,6 +117,11 @@ impl Queue {
         }
     }
 
+    /// Makes the commit worker take a step.
+    pub(super) fn wake(&self) {
+        self.notifier.notify();
+    }
+
     /// Enqueues a request, or returns it with an error if the log is closing or has failed.
     pub(super) fn push(&self, item: Item) -> Result<(), (Item, Arc<LogError>)> {
         let mut inner = self.inner.lock();

@@ -126,6 +126,14 @@ impl LogDir {
         .map_err(LogError::disk("retire a segment"))
     }
 
+    /// The size of a spare, or 0 if it cannot be read.
+    pub(super) fn spare_bytes(&self, number: u64) -> u64 {
+        let file = self
+            .disk
+            .open(&self.fallback_path(number), OpenMode::ReadOnly);
+        file.and_then(|file| file.len()).unwrap_or(0)
+    }
+
     pub(super) fn remove_spare(&self, number: u64) -> Result<(), LogError> {
         self.disk
             .remove(&self.fallback_path(number))

@@ -74,6 +74,11 @@ impl SegmentAllocator {
         self.segments.read().len()
     }
 
+    /// The size of the files that are not segments: the spares, and the one that is being prepared.
+    pub(super) fn spare_bytes(&self) -> u64 {
+        self.spares.bytes() + self.preallocation.as_ref().map_or(0, Preallocation::bytes)
+    }
+
     /// Advances to the next segment that has `bytes` of space after its header.
     pub(super) fn advance(&mut self, bytes: u64) -> Result<(), LogError> {
         loop {
@@ -171,8 +176,8 @@ impl SegmentAllocator {
             // Readahead leaves large folios in the page cache. After reuse, every commit would dirty a whole one.
             if let Some(segment) = segment {
                 segment.file.evict_from_cache();
+                self.spares.retire(number, segment.bytes)?;
             }
-            self.spares.retire(number)?;
         }
         Ok(())
     }

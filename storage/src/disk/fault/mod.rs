@@ -21,7 +21,7 @@ use tracing_mutex::parkinglot::Mutex;
 
 use self::control::FaultControl;
 use self::write_buffer::WriteBuffer;
-use super::{DirLock, Disk, DiskFile, Notifier, OpenMode, RealDisk, Worker, WorkerHandle};
+use super::{DirLock, Disk, DiskFile, Notifier, OpenMode, RealDisk, Space, Worker, WorkerHandle};
 
 /// `EIO`, which a failing sync returns.
 const IO_ERROR: i32 = 5;
@@ -191,6 +191,10 @@ impl Disk for FaultDisk {
         self.shared.real.spawn(name, bell, worker)
     }
 
+    fn space(&self, path: &Path) -> Option<Space> {
+        self.shared.real.space(path)
+    }
+
     fn elapsed(&self) -> Duration {
         self.shared.real.elapsed()
     }
@@ -253,6 +257,10 @@ impl FaultFile {
 impl DiskFile for FaultFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.contents.write_buffer.lock().len())
+    }
+
+    fn allocated_bytes(&self) -> io::Result<u64> {
+        self.contents.real.allocated_bytes()
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 use quorate_types::rng::SeededRng;
 
+use super::capacity::Allocation;
+
 /// The unit that a disk writes atomically, in bytes.
 pub(super) const SECTOR_BYTES: usize = 512;
 
@@ -79,6 +81,7 @@ pub(super) struct Content {
     live: Vec<u8>,
     durable: Vec<u8>,
     unsynced: Vec<FileChange>,
+    pub(super) allocation: Allocation,
 }
 
 impl Content {
@@ -86,7 +89,19 @@ impl Content {
         &self.live
     }
 
+    pub(super) fn punch_hole(&mut self, bytes: std::ops::Range<usize>) {
+        let (offset, end) = (bytes.start, bytes.end.min(self.live.len()));
+        if offset < end {
+            self.change(FileChange::Write {
+                offset,
+                data: vec![0; end - offset],
+            });
+            self.allocation.free(bytes);
+        }
+    }
+
     pub(super) fn write(&mut self, offset: usize, data: &[u8]) {
+        self.allocation.allocate(offset..offset + data.len());
         self.change(FileChange::Write {
             offset,
             data: data.to_vec(),
@@ -94,6 +109,7 @@ impl Content {
     }
 
     pub(super) fn set_len(&mut self, len: usize) {
+        self.allocation.free(len..usize::MAX);
         self.change(FileChange::SetLen(len));
     }
 
@@ -133,6 +149,7 @@ impl Content {
         }
         self.unsynced.clear();
         self.live.clone_from(&self.durable);
+        self.allocation.free(self.live.len()..usize::MAX);
     }
 
     /// Keeps an independent prefix of each sector's changes, because a cache writes sectors back at

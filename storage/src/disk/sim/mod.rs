@@ -1,15 +1,17 @@
 //! An in-memory disk with deterministic fault injection, driven by scheduled faults and a seed. It
 //! can lose, tear and reorder unsynced writes, return errors, flip bits, falsely acknowledge syncs,
-//! and add latency.
+//! run out of space, and add latency.
 //!
 //! It is always compiled, because the tests of other crates depend on it. Do not use it for real
 //! data.
 
+mod capacity;
 mod content;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +20,7 @@ use tracing_mutex::parkinglot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use self::content::{Content, Dir, SECTOR_BYTES};
 use super::worker::{spawn_task, spawn_thread};
-use super::{DirLock, Disk, DiskFile, Notifier, OpenMode, Worker, WorkerHandle};
+use super::{DirLock, Disk, DiskFile, Notifier, OpenMode, Space, Worker, WorkerHandle};
 pub use quorate_types::rng::SeededRng;
 
 thread_local! {
@@ -121,6 +123,10 @@ struct State {
     /// A part of a path, and the additional sync latency of the files that match it.
     slow_files: Option<(String, Duration)>,
     is_stalled: bool,
+    /// `None` if the disk is unlimited.
+    capacity_bytes: Option<u64>,
+    /// Space that other programs have taken.
+    foreign_bytes: u64,
     elapsed: Duration,
     counts: SimCounts,
     digest: u64,
@@ -551,6 +557,16 @@ impl Disk for SimDisk {
         }
     }
 
+    fn pause(&self, time: Duration) {
+        if tokio::runtime::Handle::try_current().is_err() {
+            std::thread::sleep(time);
+        }
+    }
+
+    fn space(&self, _path: &Path) -> Option<Space> {
+        self.shared.lock().space()
+    }
+
     /// The total latency of all syncs so far.
     fn elapsed(&self) -> Duration {
         self.shared.lock().elapsed
@@ -626,6 +642,7 @@ impl DiskFile for SimFile {
             state.content(self.number)?.write(start, written);
             return Err(error);
         }
+        state.check_capacity(self.number, start..start + data.len())?;
         // A write that is interrupted by a power failure may still reach the disk.
         let result = state.count_operation();
         state.counts.bytes_written += data.len() as u64;
@@ -635,6 +652,30 @@ impl DiskFile for SimFile {
         let start = state.actual_offset(&self.path, self.number, start);
         state.content(self.number)?.write(start, data);
         result
+    }
+
+    fn allocated_bytes(&self) -> io::Result<u64> {
+        Ok(self.content()?.allocation.bytes())
+    }
+
+    fn allocate(&self, bytes: Range<u64>) -> io::Result<()> {
+        let bytes = position(bytes.start)?..position(bytes.end)?;
+        let mut state = self.disk.state()?;
+        state.check_capacity(self.number, bytes.clone())?;
+        let content = state.content(self.number)?;
+        content.set_len(bytes.end.max(content.live().len()));
+        content.allocation.allocate(bytes);
+        Ok(())
+    }
+
+    fn punch_hole(&self, bytes: Range<u64>) -> io::Result<()> {
+        self.check_writable()?;
+        let mut state = self.disk.state()?;
+        state.count_operation()?;
+        state
+            .content(self.number)?
+            .punch_hole(position(bytes.start)?..position(bytes.end)?);
+        Ok(())
     }
 
     fn fill(&self, zeros: &[u8], offset: u64) -> io::Result<()> {

@@ -15,6 +15,7 @@
 mod compaction;
 mod filter;
 mod iterator;
+mod packing;
 mod policy;
 mod prefetch;
 mod removal;

@@ -10,11 +10,11 @@ use redb::{ReadableTable, Table};
 
 use super::entries::{add_block, stored_row_terms};
 use super::{EntryKey, LIVE, Phase, StoredIndex};
-use crate::engine::EngineOptions;
 use crate::engine::delta::RowTables;
 use crate::engine::error::EngineError;
 use crate::engine::file::EngineFile;
 use crate::engine::flush::Tables;
+use crate::engine::pages::BLOCK_BYTES;
 use crate::engine::store::{Engine, SharedState};
 
 /// A build step reads this many times the rows of a garbage collection step. Steps are large
@@ -73,14 +73,17 @@ impl Engine {
     }
 }
 
-/// Performs one build or drop step on one index. Returns whether there was any work.
+/// Performs one build or drop step on one index. Returns whether there was any work. Builds pause
+/// unless the file `may_grow`.
 pub(in crate::engine) fn step(
     file: &EngineFile,
     common: &SharedState,
+    may_grow: bool,
 ) -> Result<bool, EngineError> {
     // Only this thread changes which indexes the file has.
     let view = file.view();
-    let Some((mut state, is_persisted)) = next(&view.indexes, common.indexes.lock().as_deref())
+    let Some((mut state, is_persisted)) =
+        next(&view.indexes, common.indexes.lock().as_deref(), may_grow)
     else {
         return Ok(false);
     };
@@ -90,7 +93,7 @@ pub(in crate::engine) fn step(
     {
         let mut tables = writer.tables(&transaction)?;
         let name = state.name();
-        if is_persisted && advance(&mut tables, &mut state, &common.options)? {
+        if is_persisted && advance(&mut tables, &mut state, common)? {
             tables.meta.remove(name.as_slice())?;
         } else {
             tables
@@ -103,7 +106,11 @@ pub(in crate::engine) fn step(
 }
 
 /// Chooses the next index to work on, and returns whether the file already stores it in that state.
-fn next(stored: &[StoredIndex], desired: Option<&[Index]>) -> Option<(StoredIndex, bool)> {
+fn next(
+    stored: &[StoredIndex],
+    desired: Option<&[Index]>,
+    may_grow: bool,
+) -> Option<(StoredIndex, bool)> {
     let is_wanted =
         |kept: &StoredIndex| desired.is_none_or(|desired| desired.contains(&kept.index));
     if let Some(kept) = stored
@@ -129,6 +136,7 @@ fn next(stored: &[StoredIndex], desired: Option<&[Index]>) -> Option<(StoredInde
         return Some((new, false));
     }
     let unfinished = stored.iter().filter(|kept| kept.phase != Phase::Built);
+    let unfinished = unfinished.filter(|kept| may_grow || !kept.is_maintained());
     let first = unfinished.min_by_key(|kept| !kept.is_maintained())?;
     Some((first.clone(), true))
 }
@@ -137,11 +145,14 @@ fn next(stored: &[StoredIndex], desired: Option<&[Index]>) -> Option<(StoredInde
 fn advance(
     tables: &mut Tables<'_>,
     state: &mut StoredIndex,
-    options: &EngineOptions,
+    common: &SharedState,
 ) -> Result<bool, EngineError> {
     let table = tables.index.table.as_mut();
     let table = table.expect("a file with an index has an entries table");
-    let rows_max = options.collect_records_max.max(1) * STEP_ROWS_FACTOR;
+    let options = &common.options;
+    let pages_max =
+        usize::try_from(common.space.copy_bytes_max()).unwrap_or(usize::MAX) / BLOCK_BYTES;
+    let rows_max = (options.collect_records_max.max(1) * STEP_ROWS_FACTOR).min(pages_max.max(1));
     match state.phase.clone() {
         Phase::History(range, run, key, complement) => {
             let mut blocks = tables.history.range((range, run, &key[..], complement)..)?;

@@ -5,6 +5,7 @@
 //! and never recomputed, so a corrupt block stays corrupt.
 
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
 
 use super::Pages;
@@ -52,7 +53,7 @@ impl Pages {
             .table_mut(group)
             .as_flattened_mut()
             .copy_from_slice(table);
-        self.overwrite_group(&mut header, &aligned)?;
+        self.overwrite_group(&mut header, &aligned, &packed)?;
         self.disk.remove(&self.journal_path())
     }
 
@@ -66,7 +67,7 @@ impl Pages {
                 .transpose()?;
             let journal = journal.filter(|journal| crc32fast::hash(journal) == crc);
             let journal = journal.ok_or_else(|| self.corruption_error(FileDamage::Journal))?;
-            self.overwrite_group(header, &journal)?;
+            self.overwrite_group(header, &journal, &[])?;
         }
         if has_journal {
             self.disk.remove(&path)?;
@@ -74,13 +75,23 @@ impl Pages {
         Ok(())
     }
 
-    /// Replaces the first packed group with its aligned form, durably.
-    fn overwrite_group(&self, header: &mut Header, aligned: &[u8]) -> io::Result<()> {
+    /// Replaces the first packed group with its aligned form, durably. `stored` is its durable content, if known.
+    fn overwrite_group(
+        &self,
+        header: &mut Header,
+        aligned: &[u8],
+        stored: &[u8],
+    ) -> io::Result<()> {
         let group = header.layout.aligned_groups as usize;
         let is_last = self.file.len()? <= group_offset(group + 1);
         {
             let mut layout = self.layout.write();
-            self.file.write_pages(aligned, group_offset(group))?;
+            for bytes in changed_pages(aligned, stored) {
+                self.file.write_pages(
+                    &aligned[bytes.clone()],
+                    group_offset(group) + bytes.start as u64,
+                )?;
+            }
             layout.aligned_groups += 1;
             if is_last {
                 *layout = Layout::ALIGNED;
@@ -99,6 +110,19 @@ impl Pages {
     fn journal_path(&self) -> PathBuf {
         self.path.with_extension("journal")
     }
+}
+
+/// The runs of pages in which `aligned` differs from `stored`. Writing the others would fill the file's holes.
+fn changed_pages(aligned: &[u8], stored: &[u8]) -> Vec<Range<usize>> {
+    let mut runs: Vec<Range<usize>> = Vec::new();
+    for (start, page) in (0..).step_by(BLOCK_BYTES).zip(aligned.chunks(BLOCK_BYTES)) {
+        let end = start + page.len();
+        if stored.get(start..end) != Some(page) {
+            let adjacent = runs.pop_if(|run| run.end == start);
+            runs.push(adjacent.map_or(start, |run| run.start)..end);
+        }
+    }
+    runs
 }
 
 /// Rearranges a packed group into a checksum table and the blocks.

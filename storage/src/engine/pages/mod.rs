@@ -1,4 +1,4 @@
-//! The checksummed block layer between redb and the disk. It does not interpret redb's data.
+//! The checksummed block layer between redb and the disk.
 //!
 //! redb trusts what it reads: a corrupt or stale block can make a key look absent, or cause a panic. So
 //! every block has a CRC-32, which is verified on every read from disk. Checksums are stored apart from
@@ -10,12 +10,16 @@
 //! - `layout` maps blocks to file offsets, and `header` encodes the first sector.
 //! - `checksums` keeps the checksum tables in memory.
 //! - `conversion` upgrades a file of layout version 1, in which each checksum follows its block.
+//! - `free_blocks` finds the blocks that redb does not use, and `holes` returns their space.
 //! - `backend` is the interface to redb.
 
 mod backend;
+mod block_set;
 mod checksums;
 mod conversion;
+mod free_blocks;
 mod header;
+mod holes;
 mod layout;
 #[cfg(test)]
 mod tests;
@@ -31,8 +35,11 @@ use tracing_mutex::parkinglot::{Mutex, RwLock, RwLockReadGuard};
 use super::error::{EngineError, FileDamage};
 use crate::disk::{Disk, DiskFile, DiskMutex, OpenMode, run_blocking};
 pub(super) use backend::Backend;
+pub(super) use block_set::BlockSet;
 use checksums::{ChecksumTables, Digest, EMPTY_TABLE, block_checksum};
+pub(super) use free_blocks::FreeBlocks;
 use header::{Header, HeaderError, LAYOUT_VERSION, SECTOR_BYTES};
+use holes::Occupancy;
 pub(super) use layout::BLOCK_BYTES;
 use layout::{GROUP_BLOCKS, Layout, PACKED_BLOCK_BYTES, Slot, group_offset};
 
@@ -62,6 +69,7 @@ pub(super) struct Pages {
     layout: RwLock<Layout>,
     /// Never held during I/O once the file is open.
     checksums: Mutex<ChecksumTables>,
+    occupancy: DiskMutex<Occupancy>,
 }
 
 impl Pages {
@@ -102,6 +110,7 @@ impl Pages {
             header: DiskMutex::default(),
             layout: RwLock::default(),
             checksums: Mutex::default(),
+            occupancy: DiskMutex::default(),
         })
     }
 
@@ -125,6 +134,8 @@ impl Pages {
             return Err(self.corruption_error(FileDamage::ChecksumTables));
         }
         *self.checksums.lock() = checksums;
+        let blocks = self.block_count()?;
+        *self.occupancy.lock() = Occupancy::new(blocks);
         *self.header.lock() = header;
         Ok(())
     }
@@ -164,6 +175,9 @@ impl Pages {
 
     fn write_header(&self, data: &[u8]) -> io::Result<()> {
         let mut header = self.header.lock();
+        if free_blocks::commit_id(data) != free_blocks::commit_id(&header.redb) {
+            self.occupancy.lock().record_commit();
+        }
         let part = header.redb.get_mut(..data.len());
         part.ok_or(io::ErrorKind::InvalidInput)?
             .copy_from_slice(data);
@@ -216,6 +230,8 @@ impl Pages {
     }
 
     fn write_blocks(&self, first: u64, data: &[u8]) -> io::Result<()> {
+        let end = first + (data.len() / BLOCK_BYTES) as u64;
+        self.occupancy.lock().record_write(first..end);
         let layout = self.read_layout();
         for (first, bytes) in split_by_group(first, data.len()) {
             let slot = Slot::of(first);
@@ -270,6 +286,7 @@ impl Pages {
             self.persist_header(&header)?;
         }
         self.checksums.lock().truncate(tables);
+        self.occupancy.lock().record_release(blocks..u64::MAX);
         self.file.set_len(header.layout.file_len(blocks))
     }
 
