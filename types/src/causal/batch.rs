@@ -68,6 +68,7 @@ pub(super) fn accept_with_author(
     let (mut live, mut beyond) = (LiveMap::from_live(&record.live), record.beyond.clone());
     let (mut author, mut clock_grew) = (None, false);
     for delta in deltas {
+        let mut before_basis = None;
         if let Some(basis) = &delta.basis {
             let before = Record {
                 live: live.finish(),
@@ -75,18 +76,15 @@ pub(super) fn accept_with_author(
             };
             let joined = join_key(clock, &before, basis);
             clock_grew |= joined.clock_grew;
-            if joined
-                .record
-                .as_ref()
-                .is_some_and(|it| it.live != before.live)
-            {
-                author = Some(delta.author);
-            }
+            before_basis = Some(before.live.clone());
             let after = joined.record.unwrap_or(before);
             (live, beyond) = (LiveMap::from_live(&after.live), after.beyond);
         }
         let is_known = clock.covers(delta.dot) || beyond.contains(delta.dot);
-        if live.apply(delta, is_known) {
+        let has_changed = live.apply(delta, is_known);
+        // The delta may remove a value that its basis has added.
+        let differs = |before: LiveValues| !before.iter().map(|(dot, _)| dot).eq(live.0.keys());
+        if before_basis.map_or(has_changed, differs) {
             author = Some(delta.author);
         }
         clock_grew |= clock.add(delta.dot);
