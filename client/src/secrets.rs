@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use quorate_proto::v1;
-use quorate_types::config_keys::{CONFIG_FOLDERS, config_folders};
+use quorate_types::config_keys::{holds_history_value, overlapping_directories};
 use quorate_types::limits::KEY_MAX_BYTES;
 use quorate_types::{FieldError, LeaseId, Level, RESERVED_PREFIX, Reason, boxed_future};
 
@@ -217,28 +217,7 @@ fn linearizable() -> ReadOptions {
 
 /// A prefix, and the history directories of all configurations that overlap it.
 fn with_histories(prefix: &str) -> Vec<Bytes> {
-    let mut all = vec![
-        Bytes::from(prefix.to_owned()),
-        format!("{CONFIG_FOLDERS}%/").into(),
-    ];
-    all.extend(config_folders(prefix.as_bytes()));
-    for (slash, _) in prefix.match_indices('/') {
-        all.extend(
-            config_folders(&prefix.as_bytes()[..=slash])
-                .into_iter()
-                .take(1),
-        );
-    }
+    let mut all = overlapping_directories(prefix);
+    all.push(prefix.to_owned().into());
     all
-}
-
-/// Whether a key holds an earlier or staged value of a configuration.
-fn holds_history_value(key: &[u8]) -> bool {
-    let path = key
-        .strip_prefix(CONFIG_FOLDERS.as_bytes())
-        .unwrap_or_default();
-    matches!(
-        path.split(|byte| *byte == b'/').nth(1),
-        Some(b"content" | b"staged")
-    )
 }

@@ -77,9 +77,11 @@ impl Gateway {
             self.learn_keyspace_until(name, context.deadline).await;
         }
         self.check_writable(request, &context)?;
-        if context.forwarded.is_none() && self.needs_sealing(request)? {
-            self.seal_request(request, context).await?;
-        }
+        let _sealing_key = if context.forwarded.is_none() && self.needs_sealing(request)? {
+            self.seal_request(request, context).await?
+        } else {
+            None
+        };
         let context = self.with_digest(request, context);
         self.execute_with_known_ranges(request, context).await
     }

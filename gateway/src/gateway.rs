@@ -13,13 +13,13 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::RwLock;
 
+use crate::keyring::Keyring;
 use crate::metrics::Meters;
 use crate::request::admission::{Admission, Limits};
 use crate::request::errors::GatewayError;
 use crate::request::opaque::ClusterTag;
 use crate::request::request_ids::RequestIds;
 use crate::request::schema::Schemas;
-use crate::request::secret_cipher::SecretKeys;
 use crate::state::attempts::CoordinatedAttempts;
 use crate::state::audit_policy::Audit;
 use crate::state::jwt::JwtVerifier;
@@ -59,7 +59,7 @@ struct Shared {
     latencies: RecentLatencies,
     watches: Watches,
     schemas: Schemas,
-    secret_keys: RwLock<SecretKeys>,
+    keyring: Keyring,
     attempts: CoordinatedAttempts,
     snapshot_queues: SnapshotQueues,
     passwords: Passwords,
@@ -90,6 +90,7 @@ impl Gateway {
     ) -> Gateway {
         let shared = Shared {
             eventual,
+            keyring: Keyring::new(node.clone()),
             cluster: ClusterTag::from_id(node.cluster().as_bytes()),
             node,
             request_ids: RequestIds::new(options.client),
@@ -98,7 +99,6 @@ impl Gateway {
             latencies: RecentLatencies::default(),
             watches: Watches::default(),
             schemas: Schemas::default(),
-            secret_keys: RwLock::default(),
             attempts: CoordinatedAttempts::default(),
             snapshot_queues: SnapshotQueues::default(),
             passwords: Passwords::default(),
@@ -121,8 +121,8 @@ impl Gateway {
     }
 
     /// The keys that encrypt and decrypt secrets.
-    pub(crate) fn secret_keys(&self) -> &RwLock<SecretKeys> {
-        &self.shared.secret_keys
+    pub fn keyring(&self) -> &Keyring {
+        &self.shared.keyring
     }
 
     /// The cross-range transactions that this gateway is running.

@@ -21,6 +21,7 @@ mod dispatch;
 mod eventual;
 mod expiry;
 mod gateway;
+pub mod keyring;
 pub mod metrics;
 pub mod monitoring;
 mod planted_bugs;

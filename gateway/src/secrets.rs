@@ -8,33 +8,37 @@ use bytes::Bytes;
 use quorate_proto::v1::{
     self, expect, operation, pipeline_request::Request, pipeline_response::Response,
 };
-use quorate_types::{Effect, boxed_future};
+use quorate_types::boxed_future;
+use tokio::time::Instant;
 use tonic::Code;
 
+use crate::access::Principal;
 use crate::gateway::Gateway;
+use crate::keyring::SealingKey;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::{keyspace, keyspace_of};
 use crate::request::schema::Checker;
-use crate::request::secret_cipher::{OpenError, SecretKeys, is_sealed};
+use crate::request::secret_cipher::is_sealed;
 use crate::request::secret_marks::{is_secret, marks};
 use crate::request::validate;
 
-/// The reason of an error that is caused by a missing encryption key.
-const KEY_MISSING_REASON: &str = "SECRET_KEY_MISSING";
-
 impl Gateway {
-    /// Replaces the keys that encrypt and decrypt secrets.
-    pub fn set_secret_keys(&self, keys: SecretKeys) {
-        *self.secret_keys().write() = keys;
-    }
-
-    /// Checks that this node can encrypt secrets.
-    pub(crate) fn check_has_secret_key(&self) -> Result<(), GatewayError> {
-        if self.secret_keys().read().ids().is_empty() {
-            return Err(self.no_key_error(Code::FailedPrecondition));
-        }
-        Ok(())
+    /// Lists the encryption keys of all nodes, and of the keyspaces in which the caller has a grant.
+    ///
+    /// # Errors
+    ///
+    /// The meta range does not respond, or the cluster has not finished its upgrade.
+    #[boxed_future]
+    pub async fn secret_keys(
+        &self,
+        principal: &Principal,
+        deadline: Instant,
+    ) -> Result<v1::SecretKeysResponse, GatewayError> {
+        let mut keys = self.keyring().survey(deadline).await?;
+        keys.keyspaces
+            .retain(|it| self.has_any_grant(principal, &it.keyspace, &[]));
+        Ok(keys)
     }
 
     /// Whether a request from a client must pass through [`Gateway::seal_request`].
@@ -60,7 +64,8 @@ impl Gateway {
         Ok(marks(&keyspace.options).next().is_some())
     }
 
-    /// Validates the secrets that a request writes against their schemas, and encrypts them.
+    /// Validates the secrets that a request writes against their schemas, and encrypts them. The caller holds
+    /// the returned key until the request has ended.
     ///
     /// # Errors
     ///
@@ -70,9 +75,10 @@ impl Gateway {
         &self,
         request: &mut Request,
         context: Context,
-    ) -> Result<(), GatewayError> {
+    ) -> Result<Option<SealingKey>, GatewayError> {
         let catalog = self.node().catalog();
-        let options = &keyspace(&catalog, keyspace_of(request).unwrap_or_default())?.options;
+        let keyspace = keyspace(&catalog, keyspace_of(request).unwrap_or_default())?;
+        let options = &keyspace.options;
         let compares_secret = |key: &[u8], expect: &Option<v1::Expect>| {
             let state = expect.as_ref().and_then(|expect| expect.state.as_ref());
             matches!(state, Some(expect::State::Value(_))) && is_secret(options, key)
@@ -97,6 +103,9 @@ impl Gateway {
         let secrets: Vec<_> = written_values(request)
             .filter(|(key, _)| is_secret(options, key))
             .collect();
+        if secrets.is_empty() {
+            return Ok(None);
+        }
         let check = |checker: &mut Checker<'_>| {
             secrets.iter().try_for_each(|(key, value)| {
                 validate::value("value", value, options)?;
@@ -106,12 +115,12 @@ impl Gateway {
         self.schemas()
             .check(options, context.deadline, check)
             .await?;
-        let keys = self.secret_keys().read();
+        let keyring = self.keyring();
+        let active = keyring.sealing_key(keyspace, context.deadline).await?;
         for (key, value) in secrets {
-            let sealed = keys.seal(key, value, self.random_bytes());
-            *value = sealed.ok_or_else(|| self.no_key_error(Code::Unavailable))?;
+            *value = keyring.seal(&active, key, value, self.random_bytes())?;
         }
-        Ok(())
+        Ok(Some(active))
     }
 
     /// Decrypts the secrets in a response to a client.
@@ -180,43 +189,13 @@ impl Gateway {
     fn open_entry(&self, entry: &mut v1::KeyValue, missing_code: Code) -> Result<(), GatewayError> {
         // Every entry that a client receives passes through here.
         entry.expires_at = self.wall_expiry(entry);
-        if !is_sealed(&entry.value) {
-            return Ok(());
+        if is_sealed(&entry.value) {
+            entry.value = self
+                .keyring()
+                .open(&entry.key, &entry.value, missing_code)?;
         }
-        let opened = self.secret_keys().read().open(&entry.key, &entry.value);
-        let (name, node) = (entry.key.escape_ascii(), self.node_id());
-        entry.value = opened.map_err(|error| match error {
-            OpenError::Corrupt => GatewayError::DataLoss { what: format!("failed to decrypt `{name}`") },
-            OpenError::KeyMissing(id) => key_missing_error(
-                missing_code,
-                format!(
-                    "failed to decrypt `{name}`: node {node} does not have the encryption key with ID {id}; add it \
-                     to the node's --secret-keys file. The stored value is intact"
-                ),
-            ),
-        })?;
         Ok(())
     }
-
-    fn no_key_error(&self, code: Code) -> GatewayError {
-        let node = self.node_id();
-        key_missing_error(
-            code,
-            format!(
-                "node {node} has no key to encrypt secrets; start every node with --secret-keys FILE"
-            ),
-        )
-    }
-}
-
-fn key_missing_error(code: Code, message: String) -> GatewayError {
-    GatewayError::Remote(Box::new(v1::Error {
-        code: (code as i32).cast_unsigned(),
-        message: crate::request::errors::text::truncate_message(&message),
-        reason: KEY_MISSING_REASON.to_owned(),
-        effect: Effect::None.as_str().to_owned(),
-        ..v1::Error::default()
-    }))
 }
 
 /// The keys and values that a request puts.

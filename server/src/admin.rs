@@ -298,6 +298,26 @@ impl Admin for AdminService {
         Ok(Response::new(response))
     }
 
+    async fn secret_keys(
+        &self,
+        request: Request<v1::SecretKeysRequest>,
+    ) -> Result<Response<v1::SecretKeysResponse>, Status> {
+        let principal = Principal::from_extensions(request.extensions());
+        let keys = self.gateway.secret_keys(&principal, deadline_of(&request)?);
+        Ok(Response::new(keys.await?))
+    }
+
+    async fn rewrite_secrets(
+        &self,
+        request: Request<v1::RewriteSecretsRequest>,
+    ) -> Result<Response<v1::RewriteSecretsResponse>, Status> {
+        self.permit(&request)?;
+        let deadline = deadline_of(&request)?;
+        let page =
+            crate::secret_rewrite::rewrite_page(&self.gateway, request.into_inner(), deadline);
+        Ok(Response::new(page.await?))
+    }
+
     async fn finish_upgrade(
         &self,
         request: Request<v1::FinishUpgradeRequest>,

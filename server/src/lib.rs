@@ -26,6 +26,7 @@ mod notify;
 mod page_rules;
 mod rollouts;
 pub mod secret_keys;
+mod secret_rewrite;
 pub mod server;
 mod start;
 mod stop_signals;

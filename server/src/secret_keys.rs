@@ -3,12 +3,15 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_gateway::Gateway;
 use quorate_gateway::request::secret_cipher::SecretKeys;
+use quorate_gateway::{Gateway, WeakGateway};
+use tokio::time::Instant;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 const FILE_MAX_BYTES: u64 = 64 << 10;
 
 /// The IDs of the file's keys, or an error message.
@@ -56,6 +59,10 @@ fn state_of(keys: &io::Result<SecretKeys>) -> FileState {
 /// consecutive reads agree: a value encrypted with a half-written key could never be decrypted.
 pub(crate) fn watch_file(gateway: Gateway, file: PathBuf) {
     let mut applied = apply(&gateway, &file, read(&file));
+    let path = file.clone();
+    gateway
+        .keyring()
+        .set_file(Arc::new(move || state_of(&read(&path)).ok()));
     tokio::spawn(async move {
         let mut previous = applied.clone();
         while !gateway.is_stopping() {
@@ -73,12 +80,24 @@ pub(crate) fn watch_file(gateway: Gateway, file: PathBuf) {
     });
 }
 
+/// Compares the loaded keys with the cluster's until the gateway stops. A node without a file needs this too.
+pub(crate) async fn maintain(gateway: WeakGateway) {
+    while let Some(gateway) = gateway.upgrade().filter(|it| !it.is_stopping()) {
+        gateway
+            .keyring()
+            .maintain(Instant::now() + AGREEMENT_TIMEOUT)
+            .await;
+        drop(gateway);
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
 fn apply(gateway: &Gateway, file: &Path, keys: io::Result<SecretKeys>) -> FileState {
     let (state, file) = (state_of(&keys), file.display());
     match keys {
         Ok(keys) => {
             let ids = keys.ids().join(",");
-            gateway.set_secret_keys(keys);
+            gateway.keyring().set_keys(keys);
             tracing::info!(%file, %ids, "loaded secret keys");
         }
         Err(error) => {

@@ -565,6 +565,7 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
     if let Some(file) = &options.secret_keys {
         crate::secret_keys::watch_file(gateway.clone(), file.clone());
     }
+    tokio::spawn(crate::secret_keys::maintain(gateway.downgrade()));
     if let Some(source) = &options.jwt {
         jwt_keys::watch_file(gateway.clone(), source.clone());
     }

@@ -14,6 +14,17 @@ const HISTORY_QUOTA_FACTOR: u64 = 16;
 const HISTORY_BASE_KEYS: u64 = 10_000;
 const HISTORY_BASE_BYTES: u64 = 4 << 20;
 
+/// A write of a step that has not been applied yet. Sizes are those of plain values; `None`: no value.
+#[derive(Clone, Debug)]
+pub struct PlannedWrite {
+    /// The full key.
+    pub key: Bytes,
+    /// The size of the current value.
+    pub before_bytes: Option<usize>,
+    /// The size of the new value.
+    pub after_bytes: Option<usize>,
+}
+
 /// Percent-encodes bytes, so that the result contains no space, newline or slash.
 pub fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
@@ -56,6 +67,29 @@ pub fn config_folders(prefix: &[u8]) -> Vec<Bytes> {
         .filter(|name| !name.ends_with(b"/"));
     let itself = itself.map(|name| format!("{CONFIG_FOLDERS}{}/", escape(name)));
     itself.into_iter().chain([below]).map(Bytes::from).collect()
+}
+
+/// The key prefixes of the steps of all configurations that can have a key that starts with `prefix`: its
+/// [`config_folders`], and the directories of the enclosing configurations. Empty for the empty prefix, which
+/// covers them itself.
+pub fn overlapping_directories(prefix: &str) -> Vec<Bytes> {
+    let mut all = config_folders(prefix.as_bytes());
+    if !all.is_empty() {
+        let ends = prefix.match_indices('/').map(|(slash, _)| slash).chain([0]);
+        all.extend(ends.map(|end| Bytes::from(config_dir(&prefix.as_bytes()[..end]))));
+    }
+    all
+}
+
+/// Whether a key holds an earlier or staged value of a configuration.
+pub fn holds_history_value(key: &[u8]) -> bool {
+    let path = key
+        .strip_prefix(CONFIG_FOLDERS.as_bytes())
+        .unwrap_or_default();
+    matches!(
+        path.split(|byte| *byte == b'/').nth(1),
+        Some(b"content" | b"staged")
+    )
 }
 
 /// The quota of each of the [`config_folders`] of a prefix with this quota. A quota that limits only keys

@@ -20,6 +20,7 @@ pub mod planted;
 pub mod query;
 pub mod ring;
 pub mod rng;
+pub mod sealed;
 pub mod served;
 pub mod stable_hash;
 mod task;

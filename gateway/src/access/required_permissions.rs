@@ -233,6 +233,13 @@ impl RequiresPermissions for v1::RangesRequest {
     }
 }
 
+impl RequiresPermissions for v1::RewriteSecretsRequest {
+    fn demand(&self, check_need: PermissionCheck<'_>) -> Result<(), AccessError> {
+        require_keyspace(&self.keyspace, Read, check_need)?;
+        require_keyspace(&self.keyspace, Write, check_need)
+    }
+}
+
 impl RequiresPermissions for v1::RepairRequest {
     fn demand(&self, check_need: PermissionCheck<'_>) -> Result<(), AccessError> {
         require_keyspace(&self.keyspace, Admin, check_need)

@@ -28,6 +28,7 @@ pub(crate) const fn rule(rpc: Rpc) -> Rule {
         Rpc::AdminStatus
         | Rpc::AdminAdvise
         | Rpc::AdminRing
+        | Rpc::AdminSecretKeys
         | Rpc::AccessShowAccess
         | Rpc::EtcdClusterMemberList
         | Rpc::EtcdMaintenanceStatus
@@ -100,6 +101,7 @@ pub(crate) const fn rule(rpc: Rpc) -> Rule {
         | Rpc::AdminListIndexes
         | Rpc::AdminRanges
         | Rpc::AdminRepair
+        | Rpc::AdminRewriteSecrets
         | Rpc::AdminExplain
         | Rpc::AdminSplitRange
         | Rpc::AdminMergeRange

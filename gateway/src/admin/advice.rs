@@ -348,6 +348,7 @@ fn alarm_notices(node: &NodeStatus) -> Vec<Notice> {
             "clock" => ("Synchronize the machine's clock and keep it synchronized:", "timedatectl set-ntp true".to_owned()),
             "replicas-differ" => ("Stop the diverged node and restart it with an empty data directory. It recovers from the other nodes:", "quorate server --id N --dir EMPTY-DIR …".to_owned()),
             "stopped-replica" => ("Find the disk that was replaced or restored, and restart its node with an empty data directory:", new_disk.clone()),
+            "secret-key" => ("Add the missing key to the node's --secret-keys file. To compare the nodes' keys:", "quorate config secret keys".to_owned()),
             "disk-stalled" => ("Check the node's disk. Other nodes serve its requests in the meantime:", "iostat -x 1".to_owned()),
             "range-stalled" | "task-failing" => ("Check the replicas of the range, then the node's log:", "quorate ranges".to_owned()),
             _ => continue,

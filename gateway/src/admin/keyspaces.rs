@@ -88,7 +88,7 @@ impl Gateway {
         check_immutable_options(&current.options, &next)?;
         let changes_marks = marks(&next).ne(marks(&current.options));
         if marks(&next).count() > marks(&current.options).count() {
-            self.check_has_secret_key()?;
+            self.keyring().check_has_key()?;
         }
         self.schemas()
             .check_new(&next, Some(&current.options), deadline)

@@ -135,7 +135,7 @@ impl Gateway {
             hash: request.hash,
             keyspace: request.keyspace.clone(),
             sizes: request.sizes,
-            slice: None,
+            ..StatusRequest::default()
         };
         let reports = self.node().reports(&selected).await;
         let hot_keys = hot_keys(&reports).into_iter();

@@ -23,6 +23,9 @@ pub struct Context {
     pub author: Author,
     /// Digest of the client's request (see `digest`); 0: none.
     pub digest: u32,
+    /// The request is a compare-and-set that changes only the encryption of a stored value. The keyspace's size
+    /// limits, schemas and default TTL do not apply.
+    pub is_rewrite: bool,
 }
 
 /// The origin and target of a forwarded request.
@@ -46,6 +49,7 @@ impl Context {
             is_id_generated: false,
             author: Author::NONE,
             digest: 0,
+            is_rewrite: false,
         }
     }
 

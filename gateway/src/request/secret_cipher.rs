@@ -7,15 +7,16 @@
 use bytes::Bytes;
 use quorate_documents::text_of;
 use quorate_types::hex;
+use quorate_types::sealed::{KEY_ID_BYTES, MAGIC};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::hmac;
 use thiserror::Error;
 
-/// Starts every stored secret. It is not UTF-8, and clients cannot write a value that starts with it.
-const MAGIC: &[u8; 16] = b"\xffQUORSECRET\x00\xc1\x9d\xfe\x01";
-const KEY_ID_BYTES: usize = 8;
 const SALT_BYTES: usize = 32;
+/// By how much a stored secret is longer than its value.
+pub(crate) const OVERHEAD_BYTES: usize =
+    MAGIC.len() + KEY_ID_BYTES + SALT_BYTES + ring::aead::MAX_TAG_LEN;
 /// Keys are not stretched, so a short one could be guessed.
 const KEY_MIN_CHARACTERS: usize = 32;
 
@@ -37,7 +38,7 @@ pub(crate) enum OpenError {
     Corrupt,
 }
 
-/// A node's encryption keys. The first one encrypts, and all of them decrypt.
+/// A node's encryption keys. All of them decrypt.
 #[derive(Default)]
 pub struct SecretKeys(Vec<Key>);
 
@@ -100,9 +101,15 @@ impl SecretKeys {
         self.0.iter().map(|key| hex::encode(&key.id)).collect()
     }
 
-    /// Encrypts the value of the entry `name`. `salt` must be random. Returns `None` without a key.
-    pub(crate) fn seal(&self, name: &[u8], value: &[u8], salt: [u8; SALT_BYTES]) -> Option<Bytes> {
-        let key = self.0.first()?;
+    /// Encrypts the value of the entry `name` with the key `id`, if it is loaded. `salt` must be random.
+    pub(crate) fn seal(
+        &self,
+        id: &str,
+        name: &[u8],
+        value: &[u8],
+        salt: [u8; SALT_BYTES],
+    ) -> Option<Bytes> {
+        let key = self.0.iter().find(|key| hex::encode(&key.id) == id)?;
         let ((cipher, nonce), mut body) = (key.derive(&salt), value.to_vec());
         cipher
             .seal_in_place_append_tag(nonce, Aad::from(name), &mut body)
@@ -138,7 +145,7 @@ mod tests {
     fn sealed() -> Bytes {
         SecretKeys::parse(KEY.as_bytes())
             .unwrap()
-            .seal(b"a", b"secret", [7; SALT_BYTES])
+            .seal("93710759fdb27403", b"a", b"secret", [7; SALT_BYTES])
             .unwrap()
     }
 

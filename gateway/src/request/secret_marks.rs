@@ -48,6 +48,7 @@ pub fn is_secret(options: &KeyspaceOptions, key: &[u8]) -> bool {
     !["head", "rollout"].contains(&name)
         && !name.starts_with("instance/")
         && !name.starts_with("step/")
+        && !name.starts_with("failed/")
         && marks(options).any(|mark| prefixes_overlap(&configuration, &escape(mark.as_bytes())))
 }
 

@@ -62,6 +62,18 @@ fn check_length(field: &'static str, key: &[u8], max: usize) -> Result<(), Gatew
     field_error(field, Reason::KeyTooLong, problem)
 }
 
+/// A keyspace's options without the rules for new values, which a stored value may predate.
+pub(crate) fn for_rewrite(options: &KeyspaceOptions) -> KeyspaceOptions {
+    let defaults = KeyspaceOptions::default();
+    KeyspaceOptions {
+        key_max_bytes: options.key_max_bytes.max(defaults.key_max_bytes),
+        value_max_bytes: options.value_max_bytes.max(defaults.value_max_bytes),
+        ttl_default: None,
+        schemas: defaults.schemas,
+        ..options.clone()
+    }
+}
+
 /// Validates the size of a value.
 pub fn value(
     field: &'static str,

@@ -49,6 +49,7 @@ impl Gateway {
             sent_at: self.node().clock().0,
             author: context.author.0,
             digest: context.digest,
+            is_rewrite: context.is_rewrite,
             incarnation: self.node().peer_incarnation(node).unwrap_or(0),
         };
         let response = self.node().call_peer(node, range, forward, wait).await?;

@@ -84,6 +84,7 @@ impl ForwardHandler for Handler {
             is_id_generated: false,
             author: Author(forward.author),
             digest: forward.digest,
+            is_rewrite: forward.is_rewrite,
         };
         match gateway.serve(request, context).await {
             Ok(response) => success_response(id, response),
@@ -109,6 +110,10 @@ impl ForwardHandler for Handler {
             Some(gateway) => (self.handlers.etcd)(&gateway, range, call).await,
             None => EtcdAnswer::default(),
         }
+    }
+
+    async fn secret_keys(&self) -> Option<v1::NodeSecretKeys> {
+        Some(self.gateway.upgrade()?.keyring().report().await)
     }
 
     async fn backup(&self, range: RangeId, call: BackupCall) -> BackupAnswer {

@@ -10,6 +10,7 @@ use quorate_cluster::access::Permission;
 use quorate_cluster::access::keys::Keys;
 use quorate_cluster::access::view::Requirement;
 use quorate_types::FieldError;
+use quorate_types::config_keys::{holds_history_value, overlapping_directories};
 
 /// A destination for audit log lines.
 pub trait AuditSink: fmt::Debug + Send + Sync {
@@ -63,6 +64,8 @@ struct Rule {
     /// `None` matches all keyspaces.
     keyspace: Option<String>,
     prefix: Bytes,
+    /// The key prefixes that hold earlier and staged values of the keys under `prefix`.
+    histories: Vec<Bytes>,
     audited: AuditLevel,
 }
 
@@ -83,6 +86,7 @@ impl FromStr for AuditPolicy {
             Ok(Rule {
                 keyspace: (!keyspace.is_empty()).then(|| keyspace.to_owned()),
                 prefix: Bytes::copy_from_slice(prefix.as_bytes()),
+                histories: overlapping_directories(prefix),
                 audited: audited.parse()?,
             })
         };
@@ -127,6 +131,12 @@ impl AuditPolicy {
                 .is_none_or(|applies| applies == keyspace)
         };
         let rules = self.rules.iter().filter(applies);
+        let covers_history = |rule: &Rule| {
+            rule.audited >= min_level && rule.histories.iter().any(|dir| keys.overlaps_prefix(dir))
+        };
+        if self.rules.iter().filter(applies).any(covers_history) && !is_bookkeeping(keys) {
+            return true;
+        }
         let (enclosing, others): (Vec<&Rule>, Vec<&Rule>) =
             rules.partition(|rule| keys.is_covered_by([Keys::Prefix(rule.prefix.clone())].iter()));
         let closest = enclosing
@@ -139,6 +149,11 @@ impl AuditPolicy {
         closest.is_some_and(|rule| rule.audited >= min_level)
             || overlapping.any(|rule| rule.audited >= min_level)
     }
+}
+
+/// Whether this is one key of a configuration's directory that holds no value. Instances poll such keys.
+fn is_bookkeeping(keys: &Keys) -> bool {
+    matches!(keys, Keys::One(key) if !holds_history_value(key))
 }
 
 /// A gateway's audit log.

@@ -15,12 +15,15 @@ use quorate_proto::internal::transaction_step::Step;
 use quorate_proto::internal::{QuotaCheck, QuotaLimit, QuotaQuery, QuotaUsage};
 use quorate_raft::machine::PrefixFull;
 use quorate_raft::{AllowanceState, Group, QuotaClaim, WriteSizes};
+use quorate_types::config_keys::PlannedWrite;
 use quorate_types::{KeyInterval, boxed_future};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::{from_engine_error, prefix_quota_message};
+use crate::request::secret_cipher::OVERHEAD_BYTES;
+use crate::request::secret_marks::is_secret;
 use crate::routing::leader::AttemptError;
 use crate::strong::scan::RANGE_CONCURRENCY_MAX;
 
@@ -151,6 +154,52 @@ impl Gateway {
             }));
         }
         self.check_exactly(request, query, sizes, claim).await
+    }
+
+    /// Why a quota would reject these writes now, if one would. Reserves nothing. `group` is any local replica
+    /// of the keyspace. All nodes must support shared quotas.
+    ///
+    /// # Errors
+    ///
+    /// A range under one of the quotas is unavailable.
+    #[boxed_future]
+    pub async fn exceeded_quota(
+        &self,
+        keyspace: &KeyspaceView,
+        group: &Group,
+        writes: &[PlannedWrite],
+        deadline: Instant,
+    ) -> Result<Option<String>, GatewayError> {
+        let keys: Vec<_> = writes.iter().map(|it| keyspace.route(&it.key).1).collect();
+        for limit in group.quota_limits(|prefix| keys.iter().any(|key| key.starts_with(prefix))) {
+            let mut total = Total::default();
+            for (write, key) in writes.iter().zip(&keys) {
+                let overhead =
+                    usize::from(is_secret(&keyspace.options, &write.key)) * OVERHEAD_BYTES;
+                let amount = |value: Option<usize>| match value
+                    .filter(|_| key.starts_with(&limit.prefix))
+                {
+                    None => 0,
+                    Some(_) if limit.counts_keys => 1,
+                    Some(bytes) => (key.len() + bytes + overhead) as i64 - i64::from(limit.unseen),
+                };
+                total.add_growth([amount(write.after_bytes) - amount(write.before_bytes), 0]);
+            }
+            let limits = [limit];
+            let step = Step::Quota(QuotaQuery {
+                limits: limits.to_vec(),
+                ..QuotaQuery::default()
+            });
+            for range in ranges_under(keyspace, &limits) {
+                if let Answer::Quota(part) = self.run_step(range, &step, deadline).await? {
+                    part.usages.iter().for_each(|usage| total.add(usage));
+                }
+            }
+            if let Verdict::Exceeds(after) = total.verdict(0, limits[0].max) {
+                return Ok(Some(message(keyspace, &limits[0], total.usage.used, after)));
+            }
+        }
+        Ok(None)
     }
 
     /// Checks a write's net growth against the usage of all ranges.

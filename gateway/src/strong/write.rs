@@ -483,7 +483,10 @@ impl Gateway {
     ) -> Result<v1::CompareAndSetResponse, GatewayError> {
         let catalog = self.node().catalog();
         let keyspace = keyspace(&catalog, &request.keyspace)?;
-        let options = &keyspace.options;
+        let relaxed = context
+            .is_rewrite
+            .then(|| validate::for_rewrite(&keyspace.options));
+        let options = relaxed.as_ref().unwrap_or(&keyspace.options);
         validate::key("key", &request.key, options)?;
         validate::value("value", &request.value, options)?;
         check_put_allowed(&request.key, options)?;

@@ -19,18 +19,21 @@ pub(crate) enum AlarmSubject {
     DiskStalled,
     /// A range makes no progress although a majority is reachable.
     RangeStalled,
+    /// The node lacks a key that secrets need.
+    SecretKey,
     /// A background task keeps failing.
     TaskFailing,
 }
 
 impl AlarmSubject {
-    const KINDS: [&'static str; 6] = [
+    const KINDS: [&'static str; 7] = [
         "clock",
         "replicas-differ",
         "stopped-replica",
         "disk-stalled",
         "range-stalled",
         "task-failing",
+        "secret-key",
     ];
 
     fn kind(self) -> &'static str {
@@ -40,6 +43,7 @@ impl AlarmSubject {
             AlarmSubject::Stopped(_) => Self::KINDS[2],
             AlarmSubject::DiskStalled => Self::KINDS[3],
             AlarmSubject::RangeStalled => Self::KINDS[4],
+            AlarmSubject::SecretKey => Self::KINDS[6],
             AlarmSubject::TaskFailing => Self::KINDS[5],
         }
     }

@@ -110,6 +110,7 @@ impl Inner {
                 AlarmSubject::Clock
                 | AlarmSubject::Stopped(_)
                 | AlarmSubject::DiskStalled
+                | AlarmSubject::SecretKey
                 | AlarmSubject::RangeStalled
                 | AlarmSubject::TaskFailing => true,
             });

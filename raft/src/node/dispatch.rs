@@ -45,6 +45,8 @@ pub trait ForwardHandler: Send + Sync {
     async fn events(&self, range: RangeId, request: wire::EventsRequest) -> wire::EventsResponse;
     /// Serves a call to an etcd keyspace.
     async fn etcd(&self, range: RangeId, call: wire::EtcdCall) -> wire::EtcdAnswer;
+    /// Reports the keys that encrypt secrets.
+    async fn secret_keys(&self) -> Option<quorate_proto::v1::NodeSecretKeys>;
     /// Executes one step of a backup or restore.
     async fn backup(&self, range: RangeId, call: wire::BackupCall) -> wire::BackupAnswer;
 

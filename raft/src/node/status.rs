@@ -170,6 +170,14 @@ impl Inner {
                 ..wire::StatusResponse::default()
             };
         }
+        if request.secret_keys
+            && let Some(handler) = self.forward.get()
+        {
+            return wire::StatusResponse {
+                secret_keys: handler.secret_keys().await,
+                ..wire::StatusResponse::default()
+            };
+        }
         if request.sizes {
             self.size_requests.record_request();
         }
@@ -246,6 +254,7 @@ impl Inner {
             slice_hash: Bytes::new(),
             hot_keys: self.hot_keys(&view),
             indexes: self.index_reports(&view),
+            secret_keys: None,
         }
     }
 
@@ -310,6 +319,15 @@ impl Inner {
 }
 
 impl RaftNode {
+    /// Raises the `secret-key` alarm with this text, or clears it.
+    pub fn set_secret_key_alarm(&self, text: Option<String>) {
+        let (alarms, subject) = (&self.inner.alarms, super::alarms::AlarmSubject::SecretKey);
+        match text {
+            Some(text) => alarms.raise(subject, text),
+            None => alarms.clear(subject),
+        }
+    }
+
     /// Why this node does not serve, or `None` if it does.
     pub fn problem(&self) -> Option<String> {
         self.inner.problem()

@@ -5,7 +5,7 @@
 
 mod replica;
 mod restore;
-mod save;
+pub(crate) mod save;
 
 use quorate_cluster::catalog::{CatalogView, KeyspaceView};
 use quorate_cluster::history_retention::with_history_retained;

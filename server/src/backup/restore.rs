@@ -12,6 +12,7 @@ use quorate_cluster::splits::set_splitting;
 use quorate_cluster::version::REVISION_LEAD_VERSION;
 use quorate_gateway::Gateway;
 use quorate_gateway::admin::keyspaces::splitting;
+use quorate_gateway::keyring::settings::set_needed_keys;
 use quorate_gateway::request::errors::GatewayError;
 use quorate_gateway::request::key::any_keyspace;
 use quorate_gateway::request::secret_marks::check_secrets;
@@ -237,6 +238,7 @@ pub(super) async fn end_restore(
     let open = |base: &_| {
         let mut next = with_restore(base, keyspace, Some(&restore))?;
         set_splitting(&mut next, &keyspace.name, splitting)?;
+        set_needed_keys(&mut next, keyspace, &request.secret_keys);
         Ok(next)
     };
     let opened = gateway

@@ -69,6 +69,23 @@ pub(super) async fn settle_range(
     let catalog = gateway.node().catalog();
     let keyspace = find_keyspace(&catalog, request.keyspace.as_ref())?;
     let range = keyspace.route_encoded(&key_at(keyspace.id, &request.position));
+    let mut settled = settle_replicas(gateway, keyspace, range, deadline).await?;
+    let mut others = catalog
+        .nodes()
+        .iter()
+        .filter(|node| !node.removed && node.id != gateway.node_id());
+    settled.is_unsure |= keyspace.options.mode != Mode::Strong
+        && others.any(|node| !gateway.node().peer_reachable(node.id));
+    Ok(settled)
+}
+
+/// Waits for the writes that a range's replicas have received to be committed.
+pub(crate) async fn settle_replicas(
+    gateway: &Gateway,
+    keyspace: &KeyspaceView,
+    range: &RangeView,
+    deadline: Instant,
+) -> Result<v1::SettleResponse, GatewayError> {
     let call = &Call::Settle(true);
     let mut responses = match keyspace.options.mode {
         Mode::Eventual => Vec::new(),
@@ -87,15 +104,7 @@ pub(super) async fn settle_range(
             .map(|node| backup_on_node(gateway, *node, range.id, call, false, deadline));
         responses.extend(join_all(aggregate).await);
     }
-    let mut others = catalog
-        .nodes()
-        .iter()
-        .filter(|node| !node.removed && node.id != gateway.node_id());
-    let mut combined = v1::SettleResponse {
-        revision: 0,
-        is_unsure: keyspace.options.mode != Mode::Strong
-            && others.any(|node| !gateway.node().peer_reachable(node.id)),
-    };
+    let mut combined = v1::SettleResponse::default();
     for response in responses {
         if let Some(Answer::Settled(one)) = response? {
             combined.revision = combined.revision.max(one.revision);
@@ -108,7 +117,7 @@ pub(super) async fn settle_range(
 }
 
 /// Reads the next page from the range that contains the request's start position.
-pub(super) async fn read_rows(
+pub(crate) async fn read_rows(
     gateway: &Gateway,
     request: v1::ReadRowsRequest,
     deadline: Instant,

@@ -210,6 +210,20 @@ impl Admin for Server {
         Ok(tonic::Response::new(v1::DrainNodeResponse::default()))
     }
 
+    async fn secret_keys(
+        &self,
+        _: tonic::Request<v1::SecretKeysRequest>,
+    ) -> Result<tonic::Response<v1::SecretKeysResponse>, Status> {
+        Err(Status::unimplemented("secret_keys"))
+    }
+
+    async fn rewrite_secrets(
+        &self,
+        _: tonic::Request<v1::RewriteSecretsRequest>,
+    ) -> Result<tonic::Response<v1::RewriteSecretsResponse>, Status> {
+        Err(Status::unimplemented("rewrite_secrets"))
+    }
+
     async fn finish_upgrade(
         &self,
         _: tonic::Request<v1::FinishUpgradeRequest>,
