@@ -38,18 +38,7 @@ impl Contents {
     }
 
     pub(crate) fn apply(&mut self, page: &SavedPage) {
-        if let Some(sweep) = &page.sweep {
-            let from = (Bound::Included(&sweep.start), Bound::Unbounded);
-            let from = self.hashes.range::<Bytes, _>(from).map(|(at, _)| at);
-            let within = from.take_while(|position| sweep.end.is_empty() || **position < sweep.end);
-            let deleted: Vec<Bytes> = within
-                .filter(|position| sweep.kept.binary_search(position).is_err())
-                .cloned()
-                .collect();
-            for position in deleted {
-                self.hashes.remove(&position);
-            }
-        }
+        remove_swept(&mut self.hashes, page);
         for row in &page.rows {
             if stable_hash(&row.key) % self.shard.count != self.shard.index {
                 continue;
@@ -72,5 +61,20 @@ impl Contents {
         let mut digest = ContentDigest::default();
         self.hashes.values().for_each(|hash| digest.add_key(*hash));
         digest
+    }
+}
+
+/// Removes the positions that a page's sweep deletes.
+pub(crate) fn remove_swept<T>(by_position: &mut BTreeMap<Bytes, T>, page: &SavedPage) {
+    let Some(sweep) = &page.sweep else { return };
+    let from = (Bound::Included(&sweep.start), Bound::Unbounded);
+    let from = by_position.range::<Bytes, _>(from).map(|(at, _)| at);
+    let within = from.take_while(|position| sweep.end.is_empty() || **position < sweep.end);
+    let deleted: Vec<Bytes> = within
+        .filter(|position| sweep.kept.binary_search(position).is_err())
+        .cloned()
+        .collect();
+    for position in deleted {
+        by_position.remove(&position);
     }
 }

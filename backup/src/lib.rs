@@ -25,6 +25,7 @@ mod pass;
 pub mod restore;
 mod revision_lead;
 pub mod salvage;
+mod secret_keys;
 mod store;
 mod verify;
 

@@ -14,6 +14,7 @@ use quorate_types::{KeyspaceOptions, Mode, Reason};
 use tokio::time::Instant;
 
 use crate::cluster::{keyspace_options, with_retries};
+use crate::secret_keys::NeededKeys;
 use crate::{BackupError, Observer};
 
 /// Maximum size of a batch. A single larger row is still accepted.
@@ -39,6 +40,7 @@ pub(crate) struct Loader<'a> {
     batch: SavedPage,
     batch_bytes: usize,
     batches_sent: u64,
+    secret_keys: NeededKeys,
     /// Leases are sent last, so that their TTLs start when the load ends.
     pub(crate) leases: BTreeMap<u64, SavedLease>,
     /// The request that will finish the load.
@@ -181,6 +183,7 @@ impl<'a> Loader<'a> {
             incarnation,
         };
         Ok(Loader {
+            secret_keys: NeededKeys::new(&options),
             end_request: v1::EndRestoreRequest {
                 keyspace: Some(keyspace.clone()),
                 split: saved.split.clone(),
@@ -265,6 +268,7 @@ impl<'a> Loader<'a> {
             return Ok(());
         }
         self.batches_sent += 1;
+        self.secret_keys.apply(&page);
         let rows = page.rows.len() as u64;
         let request = v1::LoadRowsRequest {
             keyspace: Some(self.keyspace.clone()),
@@ -290,6 +294,7 @@ impl<'a> Loader<'a> {
     /// Opens the keyspace to clients.
     pub(crate) async fn finish(mut self) -> Result<(), BackupError> {
         self.flush().await?;
+        self.end_request.secret_keys = self.secret_keys.ids().into_iter().collect();
         let leases: Vec<SavedLease> = self.leases.values().copied().collect();
         for chunk in leases.chunks(BATCH_ROWS_MAX) {
             self.batch.leases = chunk.to_vec();

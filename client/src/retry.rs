@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use quorate_types::sealed::MISSING_KEY_METADATA;
 use quorate_types::{Effect, Reason};
 use tonic::Code;
 
@@ -82,6 +83,12 @@ impl RetryState {
                 if is_reused_id(failure) && self.may_reassign_id(is_generated_id) =>
             {
                 RetryDecision::ReassignId
+            }
+            // Waiting does not give a node the key, and a lost key must not cost a timeout for each value.
+            Failure::Refused(error)
+                if !untried && error.metadata.contains_key(MISSING_KEY_METADATA) =>
+            {
+                RetryDecision::GiveUp
             }
             Failure::Refused(error) if is_transient(error) => RetryDecision::Retry {
                 pause: self.pause_after(error, untried),

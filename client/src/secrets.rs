@@ -13,6 +13,7 @@ use quorate_types::config_keys::{holds_history_value, overlapping_directories};
 use quorate_types::limits::KEY_MAX_BYTES;
 use quorate_types::{FieldError, LeaseId, Level, RESERVED_PREFIX, Reason, boxed_future};
 
+use crate::admin::{Admin, RetryPolicy};
 use crate::{
     CasOutcome, Client, ClientError, Entry, Expect, KeyspaceChange, ReadOptions, ScanOptions,
     WriteOptions, environment,
@@ -24,6 +25,15 @@ pub const MARK_PREFIX: &str = ".quorate/secret/";
 pub const MASK: &str = "(secret)";
 /// From this cluster version on all nodes encrypt secrets.
 const SECRETS_VERSION: u32 = 9;
+/// From this cluster version on the nodes agree on a key, and rewrite values themselves.
+const ACTIVE_KEY_VERSION: u32 = 10;
+/// Before that version, the time that nodes get to load a changed key file.
+const RELOAD_TIME: Duration = Duration::from_secs(3);
+/// Maximum time that a rewrite waits for the nodes to use the same keys.
+const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+const AGREEMENT_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of passes of a rewrite. A value that is written concurrently needs another one.
+const PASSES_MAX: usize = 3;
 
 /// The prefixes of a keyspace that are marked secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,9 +73,84 @@ impl Secrets {
 pub struct RewriteReport {
     /// The number of values that were written again.
     pub rewritten: u64,
-    /// The keys that were left unchanged, because they have siblings, were written concurrently, or would
-    /// start to expire with the keyspace's default TTL.
+    /// The keys that could not be rewritten.
     pub skipped: Vec<Bytes>,
+    /// The reason for the first of them.
+    pub problem: Option<String>,
+    /// The number of values in configuration histories whose encryption key is missing.
+    pub unreadable_history: u64,
+}
+
+/// Why values cannot be rewritten with the key that the operator intends yet, if there is a reason.
+pub fn disagreement(keys: &v1::SecretKeysResponse) -> Option<String> {
+    let all: BTreeSet<&String> = keys.nodes.iter().flat_map(|node| &node.loaded).collect();
+    let mut needed = keys.keyspaces.iter().flat_map(|it| &it.needed);
+    let is_rotating = all.len() > 1 || needed.any(|id| *id != keys.active);
+    let first = keys.nodes.iter().find_map(|node| node.loaded.first());
+    let about_file = |node: &v1::NodeSecretKeys| {
+        let problem = if !node.reachable {
+            is_rotating.then(|| "is unreachable".to_owned())?
+        } else if node.is_file_changed {
+            "has not loaded its changed key file".to_owned()
+        } else if let Some(id) = all.iter().find(|id| !node.loaded.contains(id)) {
+            format!("does not have key {id}")
+        } else {
+            (node.loaded.first() != first).then(|| "lists another key first".to_owned())?
+        };
+        Some(format!("node {} {problem}", node.node))
+    };
+    keys.nodes.iter().find_map(about_file).or_else(|| {
+        let first = first?;
+        let late = keys
+            .nodes
+            .iter()
+            .find(|node| node.encrypting.iter().any(|id| id != first))?;
+        Some(format!(
+            "node {} does not encrypt with key {first} yet",
+            late.node
+        ))
+    })
+}
+
+impl Admin {
+    /// Lists the IDs of the encryption keys that the nodes have, and that keyspaces need.
+    ///
+    /// # Errors
+    ///
+    /// See [`ClientError`]; `FIELD_INVALID` until an upgrade from release 3 has been finished.
+    pub async fn secret_keys(&self) -> Result<v1::SecretKeysResponse, ClientError> {
+        let request = v1::SecretKeysRequest {};
+        self.call(RetryPolicy::Always, request, async |mut admin, request| {
+            admin.secret_keys(request).await
+        })
+        .await
+    }
+
+    /// Rewrites the pages of one request, and adds their results to `report`.
+    async fn rewrite_pages(
+        &self,
+        mut request: v1::RewriteSecretsRequest,
+        report: &mut RewriteReport,
+    ) -> Result<(), ClientError> {
+        loop {
+            let page = self.call(
+                RetryPolicy::Always,
+                request.clone(),
+                async |mut admin, request| admin.rewrite_secrets(request).await,
+            );
+            let page = page.await?;
+            report.rewritten += page.rewritten;
+            report.unreadable_history += page.unreadable_history;
+            for skipped in page.skipped {
+                report.skipped.push(skipped.key);
+                report.problem.get_or_insert(skipped.problem);
+            }
+            request.from = page.next;
+            if request.from.is_none() {
+                return Ok(());
+            }
+        }
+    }
 }
 
 impl Client {
@@ -126,12 +211,90 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]. Some values may have been rewritten; it is safe to call again.
+    /// See [`ClientError`]; `FIELD_INVALID` if the nodes have different keys. Some values may have been rewritten;
+    /// it is safe to call again.
     pub async fn rewrite_secrets(&self, prefixes: &[String]) -> Result<RewriteReport, ClientError> {
+        self.rewrite_scope(Some(prefixes)).await
+    }
+
+    /// Like [`Client::rewrite_secrets`] for the whole keyspace, which then needs no older key unless values were
+    /// skipped.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::rewrite_secrets`].
+    pub async fn rewrite_all_secrets(&self) -> Result<RewriteReport, ClientError> {
+        self.rewrite_scope(None).await
+    }
+
+    async fn rewrite_scope(
+        &self,
+        prefixes: Option<&[String]>,
+    ) -> Result<RewriteReport, ClientError> {
+        let admin = self.admin();
+        if admin.status().await?.cluster_version < ACTIVE_KEY_VERSION {
+            tokio::time::sleep(RELOAD_TIME).await;
+            let marks = self.secrets().await?;
+            return self
+                .rewrite_through_client(prefixes.unwrap_or(marks.prefixes()))
+                .await;
+        }
+        let started = tokio::time::Instant::now();
+        loop {
+            let mut keys = admin.secret_keys().await?;
+            if prefixes.is_some()
+                && keys
+                    .nodes
+                    .iter()
+                    .filter(|node| node.reachable)
+                    .all(|node| node.loaded.len() < 2)
+            {
+                // No rotation is in progress, so a node with a wrong key need not prevent a mark.
+                keys.nodes.retain(|node| node.is_file_changed);
+            }
+            match disagreement(&keys) {
+                None => break,
+                Some(problem) if started.elapsed() >= AGREEMENT_TIMEOUT => {
+                    let problem = format!(
+                        "{problem}; all nodes need the same --secret-keys file. Nothing was rewritten"
+                    );
+                    return Err(FieldError::new("secrets", problem).into());
+                }
+                Some(_) => tokio::time::sleep(AGREEMENT_POLL_INTERVAL).await,
+            }
+        }
+        let scopes = prefixes.map_or(vec![None], |it| {
+            with_histories(it).into_iter().map(Some).collect()
+        });
+        let mut report = RewriteReport::default();
+        for _ in 0..PASSES_MAX {
+            report = RewriteReport {
+                rewritten: report.rewritten,
+                ..RewriteReport::default()
+            };
+            for prefix in scopes.clone() {
+                let request = v1::RewriteSecretsRequest {
+                    keyspace: self.keyspace_name().to_owned(),
+                    prefix,
+                    from: None,
+                };
+                admin.rewrite_pages(request, &mut report).await?;
+            }
+            if report.skipped.is_empty() {
+                break;
+            }
+        }
+        Ok(report)
+    }
+
+    /// Reads and writes each value, for nodes that cannot rewrite them.
+    async fn rewrite_through_client(
+        &self,
+        prefixes: &[String],
+    ) -> Result<RewriteReport, ClientError> {
         let has_default_ttl = self.keyspace_options().await?.ttl_ms() > 0;
         let mut report = RewriteReport::default();
-        for prefix in BTreeSet::from_iter(prefixes.iter().flat_map(|prefix| with_histories(prefix)))
-        {
+        for prefix in with_histories(prefixes) {
             let scan = ScanOptions {
                 read: linearizable(),
                 keys_only: true,
@@ -202,7 +365,14 @@ impl Client {
             )
             .await
         {
-            Err(error) if error.reason() == Some(Reason::LeaseNotFound) => Ok(false),
+            Err(error)
+                if matches!(
+                    error.reason(),
+                    Some(Reason::LeaseNotFound | Reason::SchemaViolated | Reason::ValueTooLong)
+                ) =>
+            {
+                Ok(false)
+            }
             outcome => Ok(matches!(outcome?, CasOutcome::Done(_))),
         }
     }
@@ -215,9 +385,10 @@ fn linearizable() -> ReadOptions {
     }
 }
 
-/// A prefix, and the history directories of all configurations that overlap it.
-fn with_histories(prefix: &str) -> Vec<Bytes> {
-    let mut all = overlapping_directories(prefix);
-    all.push(prefix.to_owned().into());
-    all
+/// The prefixes, and the history directories of all configurations that overlap them.
+fn with_histories(prefixes: &[String]) -> BTreeSet<Bytes> {
+    let histories = prefixes.iter().flat_map(|it| overlapping_directories(it));
+    histories
+        .chain(prefixes.iter().cloned().map(Bytes::from))
+        .collect()
 }

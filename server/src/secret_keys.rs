@@ -36,7 +36,12 @@ pub fn check(file: &Path, data_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn read(file: &Path) -> io::Result<SecretKeys> {
+/// Reads a key file.
+///
+/// # Errors
+///
+/// The file is unreadable or invalid.
+pub fn read(file: &Path) -> io::Result<SecretKeys> {
     let mut bytes = Vec::new();
     File::open(file)?
         .take(FILE_MAX_BYTES + 1)

@@ -13,6 +13,7 @@ use crate::cluster::{keyspace_options, survey, with_retries};
 use crate::contents::{Contents, Shard};
 use crate::loader::{Loader, add_users, await_indexes, cap_replication, check_target_empty};
 use crate::revision_lead::{required_revision, revision_at};
+use crate::secret_keys::NeededKeys;
 use crate::{Archive, BackupError, Observer};
 
 /// The options that release 2 neither saves nor restores.
@@ -66,6 +67,9 @@ pub struct KeyspacePlan {
     pub as_of: Timestamp,
     /// Number of key versions to load.
     pub rows: u64,
+    /// The IDs of the encryption keys that its secrets need, and that a node lacks.
+    pub missing_secret_keys: Vec<String>,
+    secret_keys: NeededKeys,
     contents: Option<Contents>,
 }
 
@@ -77,6 +81,7 @@ impl KeyspacePlan {
 
     fn count(&mut self, page: &SavedPage) {
         self.rows += page.rows.len() as u64;
+        self.secret_keys.apply(page);
         if let Some(contents) = &mut self.contents {
             contents.apply(page);
         }
@@ -167,6 +172,8 @@ impl<'a> Plan<'a> {
                 target,
                 as_of: point.as_of(saved),
                 rows: 0,
+                missing_secret_keys: Vec::new(),
+                secret_keys: NeededKeys::new(&keyspace_options(saved)?),
                 contents: (options.counts_keys).then(|| Contents::new(partitioning, Shard::ALL)),
             });
         }
@@ -211,6 +218,13 @@ impl<'a> Plan<'a> {
             })?;
         }
         report_omissions(&point, &keyspaces, observer);
+        for planned in &mut keyspaces {
+            let missing =
+                planned
+                    .secret_keys
+                    .report_missing(admin, &planned.keyspace.name, observer);
+            planned.missing_secret_keys = missing.await;
+        }
         Ok(Plan {
             id: backup.id,
             keyspaces,

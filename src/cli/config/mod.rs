@@ -15,6 +15,7 @@ pub(super) mod render;
 mod rollout;
 mod schema;
 mod secret;
+mod secret_keys;
 mod step;
 
 use std::ffi::OsString;

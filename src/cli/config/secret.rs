@@ -6,6 +6,7 @@ use quorate_transfer::display_key;
 use quorate_types::Reason;
 use serde_json::json;
 
+use super::secret_keys;
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
@@ -39,6 +40,12 @@ too, but their earlier copies remain on disk and in backups.")]
     #[command(after_help = "Example:
   quorate config secret list")]
     List,
+    /// Show which encryption keys the nodes have, and which the keyspaces need
+    #[command(after_help = "Example:
+  quorate config secret keys")]
+    Keys,
+    /// Encrypt the secrets of all keyspaces with a new key, and report when the old one can be removed
+    Rotate(secret_keys::RotateArgs),
     /// Encrypt the keyspace's secrets and their configuration history with the current key
     #[command(after_help = "Example:
   quorate config secret rewrite
@@ -52,18 +59,23 @@ Values keep their leases and expiry, and get new revisions. It is safe to run ag
 
 pub(super) async fn run(command: SecretCommand, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
-    let secrets = client.secrets().await?;
     let (prefix, is_secret) = match command {
+        SecretCommand::Keys => return secret_keys::list(&client, &mut output).await,
+        SecretCommand::Rotate(args) => {
+            return secret_keys::rotate(args, &client, &mut output).await;
+        }
         SecretCommand::List => {
-            for prefix in secrets.prefixes() {
+            for prefix in client.secrets().await?.prefixes() {
                 output.text_or_json(format!("{prefix:?}"), &json!({"prefix": prefix}))?;
             }
             return output.flush();
         }
         SecretCommand::Rewrite { prefix } => {
-            let prefixes =
-                prefix.map_or_else(|| secrets.prefixes().to_vec(), |prefix| vec![prefix]);
-            return print_report(&mut output, &client.rewrite_secrets(&prefixes).await?);
+            let report = match prefix {
+                Some(prefix) => client.rewrite_secrets(&[prefix]).await?,
+                None => client.rewrite_all_secrets().await?,
+            };
+            return print_report(&mut output, &report);
         }
         SecretCommand::Mark { prefix } if prefix.contains('*') => {
             return Err(CliError::usage(
@@ -73,7 +85,7 @@ pub(super) async fn run(command: SecretCommand, session: Session) -> Result<(), 
         }
         SecretCommand::Mark { prefix } => (prefix, true),
         SecretCommand::Unmark { prefix, confirm } => {
-            if !secrets.prefixes().contains(&prefix) {
+            if !client.secrets().await?.prefixes().contains(&prefix) {
                 let hint = "`quorate config secret list` shows the marked prefixes";
                 return Err(CliError::refused(
                     Exit::NotFound,
@@ -87,6 +99,7 @@ pub(super) async fn run(command: SecretCommand, session: Session) -> Result<(), 
             (prefix, false)
         }
     };
+    let was_exposed = !client.secrets().await?.covers(prefix.as_bytes());
     client.set_secret(&prefix, is_secret).await?;
     let state = if is_secret {
         "marked"
@@ -94,7 +107,7 @@ pub(super) async fn run(command: SecretCommand, session: Session) -> Result<(), 
         "no longer marked"
     };
     output.notice(&format!("{prefix:?} is {state} secret"));
-    let was_exposed = !secrets.covers(prefix.as_bytes());
+
     let rewritten = client.rewrite_secrets(&[prefix]).await;
     if let Err(error) = &rewritten {
         output.notice("existing values may be unchanged: run `quorate config secret rewrite PREFIX` with permission on the whole keyspace");
@@ -118,13 +131,31 @@ fn print_report(output: &mut Output, report: &RewriteReport) -> Result<(), CliEr
         &json!({"rewritten": rewritten, "skipped": skipped}),
     )?;
     output.flush()?;
-    let Some(first) = report.skipped.first() else {
-        return Ok(());
-    };
-    Err(CliError::refused(
-        Exit::Condition,
-        format!("skipped {skipped} key(s), such as {:?}", display_key(first)),
-        "they changed meanwhile, have siblings, or would get the keyspace's default TTL; write them anew, or run \
-         `quorate config secret rewrite PREFIX` again",
+    match describe_omissions(output, report) {
+        None => Ok(()),
+        Some(problem) => Err(CliError::refused(
+            Exit::Condition,
+            problem,
+            "write them anew, then run `quorate config secret rewrite` again",
+        )),
+    }
+}
+
+/// Prints a notice about unreadable history, and describes the skipped keys, if any.
+pub(super) fn describe_omissions(output: &Output, report: &RewriteReport) -> Option<String> {
+    if report.unreadable_history > 0 {
+        output.notice(&format!(
+            "{} value(s) in the configuration history need a key that the nodes lack; without it, their steps cannot be restored",
+            report.unreadable_history
+        ));
+    }
+    let first = display_key(report.skipped.first()?);
+    let problem = report
+        .problem
+        .as_deref()
+        .unwrap_or("it changed meanwhile, has siblings, or breaks a later rule of the keyspace");
+    Some(format!(
+        "skipped {} key(s), such as {first:?}: {problem}",
+        report.skipped.len()
     ))
 }

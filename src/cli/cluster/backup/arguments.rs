@@ -68,13 +68,16 @@ backup.")]
     },
     /// Read backups in full and compare them with digests taken at the source; needs no cluster
     #[command(
-        after_help = "Example:\n  quorate backup verify /backups\n\nIf a file is corrupt, or a keyspace differs from its source, reports it and exits with code 7."
+        after_help = "Example:\n  quorate backup verify /backups\n\nIf a file is corrupt, a keyspace differs from its source, or --secret-keys lacks a key, reports it and exits with code 7."
     )]
     Verify {
         #[command(flatten)]
         place: LocationArgs,
         /// Backup ID [default: all]
         id: Option<String>,
+        /// Also check that this file has the keys that the secrets need
+        #[arg(long, value_name = "FILE", env = "QUORATE_SECRET_KEYS")]
+        secret_keys: Option<PathBuf>,
     },
     /// Restore keyspaces into a new cluster, or alongside existing keyspaces
     Restore(RestoreArgs),

@@ -62,8 +62,17 @@ pub(in crate::cli) async fn run(command: BackupCommand, session: Session) -> Res
             &place.open(false)?.choose(id.as_deref(), None, &[]).await?,
             output,
         )?,
-        BackupCommand::Verify { place, id } => {
-            verify(&place.open(false)?, id.as_deref(), output).await?
+        BackupCommand::Verify {
+            place,
+            id,
+            secret_keys,
+        } => {
+            let keys = secret_keys.map(|file| {
+                quorate_server::secret_keys::read(&file)
+                    .map_err(|error| CliError::file("read", &file, error))
+            });
+            let keys = keys.transpose()?.map(|keys| keys.ids());
+            verify(&place.open(false)?, id.as_deref(), keys, output).await?
         }
         BackupCommand::Restore(args) => {
             let (choice, archive) = (args.choice()?, args.place.open(false)?);
@@ -110,8 +119,10 @@ pub(in crate::cli) async fn run(command: BackupCommand, session: Session) -> Res
 async fn verify(
     archive: &Archive,
     only: Option<&str>,
+    secret_keys: Option<Vec<String>>,
     output: &mut Output,
 ) -> Result<(), CliError> {
+    let mut needed = std::collections::BTreeMap::new();
     let (mut good, mut problems) = (Vec::new(), Vec::new());
     for (id, found) in archive
         .list()
@@ -121,12 +132,11 @@ async fn verify(
     {
         let checked = match found {
             Ok(Some(backup)) => {
-                archive
-                    .verify(
-                        &backup,
-                        &ProgressMeter::show("reading", Some(backup.last.rows)),
-                    )
-                    .await
+                let meter = ProgressMeter::show("reading", Some(backup.last.rows));
+                match archive.verify(&backup, &meter).await {
+                    Ok(()) => archive.secret_keys(&backup).await,
+                    Err(error) => Err(error),
+                }
             }
             Ok(None) => {
                 output.notice(&format!("{id} is unfinished"));
@@ -135,7 +145,23 @@ async fn verify(
             Err(error) => Err(error),
         };
         match checked {
-            Ok(()) => good.push(id),
+            Ok(keys) => {
+                let before = problems.len();
+                for key in &keys {
+                    let subject = format!("{id} needs secret key {key}");
+                    match &secret_keys {
+                        Some(known) if known.contains(key) => {}
+                        Some(_) => problems.push(format!(
+                            "{subject}, which is missing from the --secret-keys file"
+                        )),
+                        None => output.notice(&format!(
+                            "{subject}; --secret-keys FILE checks that you have it"
+                        )),
+                    }
+                }
+                good.extend((problems.len() == before).then(|| id.clone()));
+                needed.insert(id, keys);
+            }
             Err(error @ BackupError::Corrupt { .. }) => problems.push(chain(&error)),
             Err(error) => return Err(error.into()),
         }
@@ -144,7 +170,7 @@ async fn verify(
         archive.choose(only, None, &[]).await?;
     }
     if output.is_json() {
-        output.json(&json!({"good": good, "problems": problems}))?;
+        output.json(&json!({"good": good, "problems": problems, "secret_keys": needed}))?;
     } else {
         good.iter()
             .try_for_each(|id| output.line(format_args!("{id}: all files are intact")))?;

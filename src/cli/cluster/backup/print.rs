@@ -185,7 +185,7 @@ pub(super) fn restored(
         lines.push(format!("{name} {step}: {keys}{rows} version(s){as_of}"));
         keyspaces.push(json!({
             "name": name,
-            "from": planned.from,
+            "from": planned.from, "missing_secret_keys": planned.missing_secret_keys,
             "exists": planned.target != TargetState::New,
             "keys": planned.keys(),
             "versions": rows,
