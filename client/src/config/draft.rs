@@ -63,6 +63,10 @@ impl StepDraft {
         }
         let mut change_list = ChangeList::default();
         for (key, change) in &plan.changes {
+            // Without the old value, the change cannot be undone.
+            if plan.base.unreadable.contains_key(key) {
+                continue;
+            }
             let change = ContentChange {
                 before: change.before().map(&mut intern),
                 after: change.after().map(&mut intern),

@@ -68,3 +68,16 @@ pub enum ConfigError {
         problem: String,
     },
 }
+
+impl ConfigError {
+    pub(super) fn is_key_missing(&self) -> bool {
+        matches!(self, Self::Client(error) if is_key_missing(error))
+    }
+}
+
+/// Whether a read failed because the nodes lack the encryption key of a value.
+pub(super) fn is_key_missing(error: &ClientError) -> bool {
+    error
+        .metadata(quorate_types::sealed::MISSING_KEY_METADATA)
+        .is_some()
+}

@@ -103,6 +103,7 @@ impl Config {
         let (manifest, change_list) = match texts.await {
             Ok(texts) => texts,
             Err(ConfigError::Damaged { .. }) => return Ok(None),
+            Err(error) if error.is_key_missing() => return Ok(None),
             Err(error) => return Err(error),
         };
         let Some(change_list) = ChangeList::decode(&change_list) else {

@@ -19,6 +19,7 @@ mod layout;
 mod live;
 mod merge;
 mod plan;
+mod rollback;
 mod rollout;
 mod step;
 mod store;

@@ -59,6 +59,8 @@ pub struct Plan {
     pub unchanged: BTreeSet<Bytes>,
     /// Existing keys that are not in the bundle and are kept.
     pub kept: BTreeSet<Bytes>,
+    /// Secrets that a rollback leaves as they are, although the restored state had other values.
+    pub withheld_secrets: BTreeSet<Bytes>,
     /// The state that the plan was computed from.
     pub(super) base: ConfigState,
     /// The source document, stored with the step.
@@ -115,6 +117,7 @@ impl Plan {
             changes: BTreeMap::new(),
             unchanged: BTreeSet::new(),
             kept: BTreeSet::new(),
+            withheld_secrets: BTreeSet::new(),
             base,
             document: Bytes::new(),
             secrets: Secrets::default(),
@@ -126,13 +129,17 @@ impl Plan {
             if extra_keys.should_delete(key) {
                 let before = stored.value.clone();
                 plan.changes.insert(key.clone(), Change::Remove { before });
+            } else if let Some(error) = plan.base.unreadable.get(key) {
+                return Err(error.clone().into());
             } else {
                 plan.kept.insert(key.clone());
             }
         }
         for (key, after) in desired {
             let change = match plan.base.entries.get(&key) {
-                Some(StoredValue { value, .. }) if *value == after => {
+                Some(StoredValue { value, .. })
+                    if *value == after && !plan.base.unreadable.contains_key(&key) =>
+                {
                     plan.unchanged.insert(key);
                     continue;
                 }
@@ -160,10 +167,10 @@ impl Plan {
         self.changes.is_empty()
     }
 
-    /// Whether the plan should be applied: it has changes, or it would be the prefix's first step,
+    /// Whether the plan should be applied: it has changes, or it would be the prefix's first readable step,
     /// which records a state to roll back to.
     pub fn is_worth_a_step(&self) -> bool {
-        !self.is_empty() || self.base.head.is_none()
+        !self.is_empty() || self.base.head.as_ref().is_none_or(|head| head.is_lost)
     }
 
     /// The numbers of added, changed and removed keys.
@@ -248,6 +255,7 @@ mod tests {
             prefix: ConfigPrefix::new("p").unwrap(),
             entries: entries.iter().enumerate().map(stored).collect(),
             head: None,
+            unreadable: BTreeMap::new(),
         }
     }
 

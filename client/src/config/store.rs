@@ -1,6 +1,6 @@
 //! Reads configuration, applies plans as steps, and reads the history of steps.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -8,10 +8,10 @@ use quorate_types::limits::TXN_OPERATIONS_MAX;
 use quorate_types::{Ladder, Level, Partitioning, Reason, Revision, boxed_future};
 
 use super::draft::StepDraft;
-use super::error::ConfigError;
+use super::error::{ConfigError, is_key_missing};
 use super::layout::{ConfigPrefix, content_hash, hash_from_name};
 use super::plan::{ExtraKeys, Plan};
-use super::step::{ChangeList, Manifest, StepInfo, StepKind};
+use super::step::{Manifest, StepInfo, StepKind};
 use super::{CONFIG_HISTORY_MIN, CONFIG_HISTORY_USUAL, CONFIG_KEYS_MAX, CONFIG_READ_MAX_BYTES};
 use crate::client::Client;
 use crate::environment;
@@ -51,7 +51,10 @@ pub(super) struct StoredValue {
 pub(super) struct Head {
     pub revision: Revision,
     pub step: StepInfo,
+    /// Empty if `is_lost`.
     pub manifest: Manifest,
+    /// Whether the key that encrypted the manifest is missing.
+    pub is_lost: bool,
 }
 
 /// A snapshot of everything under a prefix.
@@ -60,6 +63,8 @@ pub struct ConfigState {
     pub(super) prefix: ConfigPrefix,
     pub(super) entries: BTreeMap<Bytes, StoredValue>,
     pub(super) head: Option<Head>,
+    /// The entries whose encryption key is missing. Their values are empty, and a plan must replace them.
+    pub(super) unreadable: BTreeMap<Bytes, ClientError>,
 }
 
 impl ConfigState {
@@ -131,10 +136,15 @@ impl Config {
     ///
     /// See [`ConfigError`].
     pub async fn read(&self) -> Result<ConfigState, ConfigError> {
+        self.read_state(false).await
+    }
+
+    pub(super) async fn read_state(&self, keys_only: bool) -> Result<ConfigState, ConfigError> {
         // Read the head first, so that the step's compares detect any later change.
         let head = self.head().await?;
         let mut scan = ScanOptions::prefix(self.prefix.as_str().to_owned());
         scan.read = linearizable();
+        scan.keys_only = keys_only;
         let mut pages = Box::pin(self.client.scan_pages(scan));
         let mut entries = BTreeMap::new();
         let mut bytes = 0;
@@ -144,13 +154,7 @@ impl Config {
                     continue;
                 };
                 bytes += entry.key.len() + entry.value.len();
-                if bytes > CONFIG_READ_MAX_BYTES {
-                    return Err(ConfigError::TooLarge {
-                        what: "bytes under the prefix",
-                        found: bytes,
-                        limit: CONFIG_READ_MAX_BYTES,
-                    });
-                }
+                check_read_size(bytes)?;
                 let (value, revision) = (entry.value, entry.revision);
                 entries.insert(key, StoredValue { value, revision });
             }
@@ -159,7 +163,33 @@ impl Config {
             prefix: self.prefix.clone(),
             entries,
             head,
+            unreadable: BTreeMap::new(),
         })
+    }
+
+    /// Like [`read`](Self::read), but tolerates secrets whose encryption key is missing.
+    async fn read_replaceable(&self) -> Result<ConfigState, ConfigError> {
+        let mut state = match self.read().await {
+            Err(error) if error.is_key_missing() => self.read_state(true).await?,
+            other => return other,
+        };
+        let mut bytes = 0;
+        for (key, stored) in &mut state.entries {
+            match self
+                .client
+                .get_with(self.prefix.key(key), linearizable())
+                .await
+            {
+                Ok(got) => stored.value = got.entry.map(|it| it.value).unwrap_or_default(),
+                Err(error) if is_key_missing(&error) => {
+                    drop(state.unreadable.insert(key.clone(), error))
+                }
+                Err(error) => return Err(error.into()),
+            }
+            bytes += stored.value.len();
+            check_read_size(bytes)?;
+        }
+        Ok(state)
     }
 
     /// Computes the changes that applying `bundle` would make. Its keys are relative to the prefix.
@@ -186,35 +216,7 @@ impl Config {
         } else {
             ExtraKeys::Keep
         };
-        let plan = Plan::new(self.read().await?, bundle, &extra_keys)?;
-        Ok(plan.with_secrets(self.client.secrets().await?))
-    }
-
-    /// Plans a rollback to the state after step `to` or, if `None`, to the state before the last
-    /// step. Keys outside that state that no bundle wrote are kept, unless both `prune` and `to`
-    /// are set.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError::NoStep`]; see [`ConfigError`].
-    pub async fn plan_back(&self, to: Option<u64>, prune: bool) -> Result<Plan, ConfigError> {
-        let state = self.read().await?;
-        let Some(head) = &state.head else {
-            return Err(self.step_not_found(to.unwrap_or(1), None));
-        };
-        let (names, to_delete) = match to {
-            Some(number) => self.state_after(number, head).await?,
-            None => self.state_before(&head.step).await?,
-        };
-        let document = self.document_after(to.unwrap_or(head.step.number - 1));
-        let document = document.await?;
-        let bundle = self.contents(names, &state).await?;
-        let extra_keys = match (prune, to) {
-            // Undoing the last step leaves the keys that it did not touch.
-            (true, Some(_)) => ExtraKeys::Prune,
-            (_, _) => ExtraKeys::Remove(&to_delete),
-        };
-        let plan = Plan::new(state, bundle, &extra_keys)?.with_document(document);
+        let plan = Plan::new(self.read_replaceable().await?, bundle, &extra_keys)?;
         Ok(plan.with_secrets(self.client.secrets().await?))
     }
 
@@ -327,56 +329,9 @@ impl Config {
             Ok(text) => Ok((!text.is_empty()).then(|| text.into())),
             // The document only records the values' layout; they are usable without it.
             Err(ConfigError::Damaged { .. }) => Ok(None),
+            Err(error) if error.is_key_missing() => Ok(None),
             Err(error) => Err(error),
         }
-    }
-
-    async fn document_after(&self, number: u64) -> Result<Bytes, ConfigError> {
-        if number == 0 {
-            return Ok(Bytes::new());
-        }
-        match self.step_info(number).await {
-            Ok(step) => Ok(self.document(&step).await?.unwrap_or_default()),
-            Err(ConfigError::NoStep { .. }) => Ok(Bytes::new()),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// The content names of the state after a step, and the keys that later bundles added.
-    async fn state_after(
-        &self,
-        number: u64,
-        head: &Head,
-    ) -> Result<(BTreeMap<Bytes, String>, BTreeSet<Bytes>), ConfigError> {
-        if number == 0 || number > head.step.number {
-            return Err(self.step_not_found(number, Some(head.step.number)));
-        }
-        let step = self.step_info(number).await?;
-        let target = self.manifest(&step).await?;
-        let later = head.manifest.0.iter();
-        let to_delete = later
-            .filter(|(key, line)| line.managed && !target.0.contains_key(*key))
-            .map(|(key, _)| key.clone())
-            .collect();
-        let names = target.0.into_iter().map(|(key, line)| (key, line.name));
-        Ok((names.collect(), to_delete))
-    }
-
-    /// The content names of the values that a step replaced, and the keys that it added.
-    async fn state_before(
-        &self,
-        step: &StepInfo,
-    ) -> Result<(BTreeMap<Bytes, String>, BTreeSet<Bytes>), ConfigError> {
-        let text = self.read_chunks(&step.changes).await?;
-        let change_list = ChangeList::decode(&text).ok_or_else(|| self.corrupt(step.number))?;
-        let (mut names, mut to_delete) = (BTreeMap::new(), BTreeSet::new());
-        for (key, change) in change_list.0 {
-            match change.before {
-                Some(name) => drop(names.insert(key, name)),
-                None => drop(to_delete.insert(key)),
-            }
-        }
-        Ok((names, to_delete))
     }
 
     /// Commits a plan as a step. The conditions and writes of `also` join its transaction.
@@ -562,8 +517,12 @@ impl Config {
         let step = self
             .step_info(number.ok_or_else(|| self.corrupt(0))?)
             .await?;
-        let manifest = self.manifest(&step).await?;
+        let (manifest, is_lost) = match self.manifest(&step).await {
+            Err(error) if error.is_key_missing() => (Manifest::default(), true),
+            manifest => (manifest?, false),
+        };
         Ok(Some(Head {
+            is_lost,
             revision: entry.revision,
             step,
             manifest,
@@ -682,7 +641,7 @@ impl Config {
         Ok(())
     }
 
-    fn step_not_found(&self, number: u64, last: Option<u64>) -> ConfigError {
+    pub(super) fn step_not_found(&self, number: u64, last: Option<u64>) -> ConfigError {
         ConfigError::NoStep {
             number,
             prefix: self.prefix.to_string(),
@@ -701,6 +660,17 @@ impl Config {
             problem: "failed to decode it".to_owned(),
         }
     }
+}
+
+fn check_read_size(bytes: usize) -> Result<(), ConfigError> {
+    if bytes > CONFIG_READ_MAX_BYTES {
+        return Err(ConfigError::TooLarge {
+            what: "bytes under the prefix",
+            found: bytes,
+            limit: CONFIG_READ_MAX_BYTES,
+        });
+    }
+    Ok(())
 }
 
 /// The list index in a rejected field's path, such as 3 in `then[3].put.value`.

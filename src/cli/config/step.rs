@@ -65,7 +65,8 @@ pub(in crate::cli) struct ApplyArgs {
 
 Creates a new step that restores the state after STEP byte for byte, including manually written
 keys. Without STEP, reverts the changes of the last step. Keys that were never part of a bundle
-are kept unless --prune is given. A rollback is an ordinary step and can itself be rolled back.")]
+are kept unless --prune is given. A rollback is an ordinary step and can itself be rolled back.
+Secrets keep their current values unless --secrets is given: earlier ones may have been revoked.")]
 pub(in crate::cli) struct RollbackArgs {
     /// Key prefix
     prefix: OsString,
@@ -75,6 +76,9 @@ pub(in crate::cli) struct RollbackArgs {
     /// Delete all keys that did not exist after STEP
     #[arg(long, requires = "step")]
     prune: bool,
+    /// Also restore the earlier values of secrets
+    #[arg(long)]
+    secrets: bool,
     /// Show the values of secrets
     #[arg(long)]
     reveal: bool,
@@ -149,7 +153,15 @@ pub(super) async fn roll_back(args: RollbackArgs, session: Session) -> Result<()
     if !args.signed.dry_run {
         rollout::check_none_running(&config).await?;
     }
-    let plan = config.plan_back(args.step, args.prune).await?;
+    let plan = config
+        .plan_back_with(args.step, args.prune, args.secrets)
+        .await?;
+    for key in &plan.withheld_secrets {
+        let key = quorate_transfer::display_key(key);
+        output.notice(&format!(
+            "the secret {key} is not rolled back; --secrets restores its earlier value"
+        ));
+    }
     let plan = plan.revealing(args.reveal);
     if !confirm_plan(&mut output, &plan, &args.signed)? {
         return Ok(());

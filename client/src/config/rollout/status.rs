@@ -8,6 +8,7 @@ use quorate_types::{Revision, boxed_future};
 use serde_json::{Value, json};
 
 use super::Rollout;
+use crate::config::layout::{content_hash, hash_from_name};
 use crate::config::store::linearizable;
 use crate::config::{Config, ConfigError, InstanceReport};
 use crate::options::ScanOptions;
@@ -109,17 +110,11 @@ impl Config {
         let rollout = self.rollout().await?;
         let state = self.read().await?;
         let mut drift = BTreeMap::new();
-        if let Some(head) = &state.head {
-            let names = head
-                .manifest
-                .0
-                .iter()
-                .map(|(key, line)| (key.clone(), line.name.clone()))
-                .collect();
-            let mut applied = self.contents(names, &state).await?;
+        if let Some(head) = state.head.as_ref().filter(|head| !head.is_lost) {
+            let mut applied = head.manifest.0.clone();
             for (key, value) in state.values() {
                 match applied.remove(key) {
-                    Some(same) if same == value => None,
+                    Some(same) if hash_from_name(&same.name) == content_hash(value) => None,
                     Some(_) => drift.insert(key.clone(), Drift::Changed),
                     None => drift.insert(key.clone(), Drift::Added),
                 };
