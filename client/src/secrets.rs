@@ -59,6 +59,16 @@ impl Secrets {
             .any(|mark| mark.starts_with(prefix) || prefix.starts_with(mark))
     }
 
+    /// The marks relative to a prefix, as they apply to keys from which it was removed.
+    #[must_use]
+    pub fn under(&self, prefix: &str) -> Secrets {
+        let marks = self.0.iter().filter_map(|mark| {
+            mark.strip_prefix(prefix)
+                .or(prefix.starts_with(mark).then_some(""))
+        });
+        Secrets(marks.map(str::to_owned).collect())
+    }
+
     /// Replaces `value` with [`MASK`] if [`Secrets::covers`] its key.
     pub fn mask(&self, key: &[u8], value: &mut Bytes) {
         if self.covers(key) {

@@ -20,7 +20,7 @@ pub use json::{ReadError, line, read_json};
 pub use lines::{LineChange, line_changes};
 pub use number::{is_json as is_json_number, to_json as to_json_number};
 pub use readings::Readings;
-pub use settings::{SettingsForm, check_syntax};
+pub use settings::{Reference, SettingsForm, check_syntax};
 pub use stream::TextReader;
 pub use text::{TextError, into_text, text_of};
 pub use tree::{DocumentError, Form, Kind, Map, Node, Scalar, Tagged, parse, write, write_like};

@@ -3,6 +3,7 @@
 //! Steps, which apply the keys, are implemented in `quorate_client::config`.
 
 mod document;
+mod secret_copies;
 mod source;
 mod template;
 mod unsafe_variables;

@@ -10,6 +10,7 @@ use quorate_client::config::{CONFIG_KEYS_MAX, CONFIG_READ_MAX_BYTES, RESERVED};
 use quorate_documents::{
     DocumentError, Form, SettingsForm, TextError, check_syntax, into_text, text_of,
 };
+use quorate_transfer::marks::MARKS_FILE;
 use quorate_types::limits::VALUE_MAX_BYTES_CAP;
 use thiserror::Error;
 use walkdir::{DirEntry, WalkDir};
@@ -156,11 +157,29 @@ fn read_document(path: &Path) -> Result<Bundle, SourceError> {
         path: path.to_owned(),
         source,
     })?;
+    if let Some((key, _)) = keys
+        .iter()
+        .find(|(key, value)| is_spring_condition(key) && !value.is_empty())
+    {
+        return Err(refused(
+            path,
+            format!(
+                "{key} makes settings depend on a Spring profile or platform, but a bundle applies to everyone; apply \
+             each profile from a file of its own, without this setting, or apply the directory to store the file as one value"
+            ),
+        ));
+    }
     let keys = keys.into_iter().map(|(key, value)| (key.into(), value));
     Ok(Bundle {
         keys: keys.collect(),
         document: Some((form, text)),
     })
+}
+
+/// Whether Spring reads a key as the condition of its document. It ignores case, `-` and `_` in names.
+fn is_spring_condition(key: &str) -> bool {
+    let name = key.to_lowercase().replace(['-', '_'], "").replace('/', ".");
+    name.starts_with("spring.config.activate.") || name.split('[').next() == Some("spring.profiles")
 }
 
 /// Whether an entry is internal to a Kubernetes ConfigMap or Secret mount. The files are in `..data`, a link
@@ -195,7 +214,7 @@ fn read_dir(dir: &Path, check: bool) -> Result<BTreeMap<Bytes, Bytes>, SourceErr
             let path = error.path().unwrap_or(dir).to_owned();
             file_error(&path, error.into())
         })?;
-        if entry.file_type().is_dir() {
+        if entry.file_type().is_dir() || entry.depth() == 1 && entry.file_name() == MARKS_FILE {
             continue;
         }
         let path = entry.path();

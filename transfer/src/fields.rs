@@ -46,6 +46,9 @@ struct Fields {
     map: Option<OrderedFields<Field>>,
     map_base64: Option<OrderedFields<Field>>,
     expiring: Option<Vec<ExpiringParts>>,
+    /// Read before the import; see `marks`.
+    #[serde(rename = "secret")]
+    _secret: Option<Vec<String>>,
     // Metadata of the original read, which is meaningless to another cluster.
     #[serde(rename = "revision")]
     _revision: Option<IgnoredAny>,

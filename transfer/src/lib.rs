@@ -12,6 +12,7 @@ mod export;
 mod fields;
 mod import;
 mod jsonl;
+pub mod marks;
 mod parts;
 mod path;
 mod pipelined;

@@ -15,6 +15,9 @@ pub const NAME_MAX_BYTES: usize = 255;
 /// The reason why a key cannot be exported as a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum KeyPathError {
+    /// The key has the name of the file that lists secrets.
+    #[error("the name is reserved for the list of secrets")]
+    Reserved,
     /// The key equals the prefix.
     #[error("the key is empty after removing the prefix")]
     Empty,

@@ -153,6 +153,11 @@ fn walk(path: &Path, follow_links: bool) -> impl Iterator<Item = Result<DirEntry
         .sort_by_file_name()
         .into_iter()
         .filter_entry(|entry| entry.depth() == 0 || !is_volume_internal(entry.path()))
+        .filter(|entry| {
+            !entry
+                .as_ref()
+                .is_ok_and(|it| it.depth() == 1 && it.file_name() == super::marks::MARKS_FILE)
+        })
 }
 
 /// Kubernetes mounts a ConfigMap or Secret as links through this one to a timestamped directory, so that all

@@ -3,18 +3,21 @@
 //!
 //! The keys are read in `export`.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use quorate_client::secrets::Secrets;
 
 use super::content::{Content, StoredValue};
 use super::error::TransferError;
 use super::export::{Row, Sink};
-use super::jsonl;
 use super::path::{self, KeyPathError, is_jsonl};
+use super::{jsonl, marks};
 
 /// Size of the writes to a JSON lines file.
 const BUFFER_BYTES: usize = 256 << 10;
@@ -26,6 +29,9 @@ pub struct Target {
     partial: PathBuf,
     output: Output,
     finished: bool,
+    secrets: Secrets,
+    /// The marks of the files written so far.
+    marks: BTreeSet<String>,
 }
 
 #[derive(Debug)]
@@ -75,7 +81,35 @@ impl Target {
             partial,
             output,
             finished: false,
+            secrets: Secrets::default(),
+            marks: BTreeSet::new(),
         })
+    }
+
+    /// Makes the export private to its owner, and records which of its keys are secrets. Call it before the
+    /// first key is written.
+    ///
+    /// # Errors
+    ///
+    /// [`TransferError::File`] on I/O errors.
+    pub fn protect(&mut self, secrets: Secrets) -> Result<(), TransferError> {
+        self.secrets = secrets;
+        let protected = match &mut self.output {
+            Output::Dir { .. } => {
+                fs::set_permissions(&self.partial, fs::Permissions::from_mode(0o700))
+            }
+            // A new file, because another user may have opened the first one.
+            Output::Lines(writer) => fs::remove_file(&self.partial)
+                .and_then(|()| {
+                    OpenOptions::new()
+                        .write(true)
+                        .create_new(true)
+                        .mode(0o600)
+                        .open(&self.partial)
+                })
+                .map(|file| *writer.get_mut() = file),
+        };
+        protected.map_err(|error| TransferError::file("protect", &self.partial, error))
     }
 
     /// Writes one key with a value. The inner error concerns only this key.
@@ -106,7 +140,15 @@ impl Target {
     ) -> Result<Result<Option<String>, KeyPathError>, TransferError> {
         let (last_created_dir, prefix_bytes) = match &mut self.output {
             Output::Lines(writer) => {
-                return jsonl::write(writer, key, content)
+                let marks = marks::covering(&self.secrets, key);
+                let written = if marks.is_empty() {
+                    jsonl::write(writer, key, content)
+                } else {
+                    let mut object = jsonl::object(key, content);
+                    object.insert("secret".to_owned(), marks.into());
+                    writeln!(writer, "{}", serde_json::Value::Object(object))
+                };
+                return written
                     .map(|()| Ok(None))
                     .map_err(|error| TransferError::file("write", &self.partial, error));
             }
@@ -127,6 +169,11 @@ impl Target {
             Err(reason) => return Ok(Err(reason)),
         };
         let file = self.partial.join(relative);
+        if file == self.partial.join(marks::MARKS_FILE) {
+            return Ok(Err(KeyPathError::Reserved));
+        }
+        self.marks
+            .extend(marks::relative(&self.secrets, key, &key[..prefix_bytes]));
         match write_file(&file, value, last_created_dir) {
             Ok(()) => Ok(Ok(left_out)),
             Err(error) if is_conflict(&error) => Ok(Err(KeyPathError::FileAndDir)),
@@ -146,6 +193,7 @@ impl Target {
                 .and_then(|()| writer.get_ref().sync_all())
                 .map_err(|error| TransferError::file("write", &self.partial, error))?;
         }
+        marks::write(&self.partial, &self.marks)?;
         fs::rename(&self.partial, &self.final_path)
             .map_err(|error| TransferError::file("rename to", &self.final_path, error))?;
         self.finished = true;

@@ -1,7 +1,9 @@
 //! Parses `.env` files. The format has no standard: this accepts what common readers agree on. Unlike them,
 //! it never reads the process environment, so a file gives the same settings on every machine.
 
-use super::{insert, line_error};
+use std::collections::BTreeSet;
+
+use super::{Reference, insert, line_error};
 use crate::tree::{DocumentError, Map, Node};
 
 /// Maximum bytes that `${NAME}` references may add to a file.
@@ -10,11 +12,14 @@ const BLANKS: [char; 2] = [' ', '\t'];
 const UNKNOWN_REFERENCE: &str = "ambiguous `$`: only `${NAME}` of an earlier line is expanded; put the \
                                  value in single quotes to keep it as written";
 
-pub(super) fn parse(text: &str) -> Result<Map, DocumentError> {
+/// Returns the settings, and the references among them.
+pub(super) fn parse(text: &str) -> Result<(Map, Vec<Reference>), DocumentError> {
+    let mut references = Vec::new();
     let mut reader = Reader {
         rest: text,
         map: Map::new(),
         expanded_bytes: 0,
+        referenced: BTreeSet::new(),
     };
     let mut line = 1;
     while !reader.rest.is_empty() {
@@ -24,18 +29,25 @@ pub(super) fn parse(text: &str) -> Result<Map, DocumentError> {
             .map_err(|problem| line_error(line, problem))?
         {
             insert(&mut reader.map, name.to_owned(), value, line)?;
+            let sources = std::mem::take(&mut reader.referenced).into_iter();
+            references.extend(sources.map(|source| Reference {
+                name: name.to_owned(),
+                source,
+            }));
         }
         line += start[..start.len() - reader.rest.len()]
             .matches('\n')
             .count() as u64;
     }
-    Ok(reader.map)
+    Ok((reader.map, references))
 }
 
 struct Reader<'a> {
     rest: &'a str,
     map: Map,
     expanded_bytes: usize,
+    /// The names that the current entry refers to.
+    referenced: BTreeSet<String>,
 }
 
 impl<'a> Reader<'a> {
@@ -56,10 +68,7 @@ impl<'a> Reader<'a> {
         let from_value = start[name.len() + 1..].trim_start_matches(BLANKS);
         let name = name.trim();
         let name = name.strip_prefix("export ").unwrap_or(name).trim_start();
-        if !name
-            .chars()
-            .all(|next| next.is_alphanumeric() || "_.-".contains(next))
-        {
+        if !name.chars().all(is_name_character) {
             return Err("a name may contain only letters, digits, `_`, `.` and `-`");
         }
         let value = match from_value.chars().next() {
@@ -106,7 +115,7 @@ impl<'a> Reader<'a> {
                     Some('n') => value.push('\n'),
                     Some('r') => value.push('\r'),
                     Some('t') => value.push('\t'),
-                    Some(literal @ ('\\' | '"' | '$')) => value.push(literal),
+                    Some(literal @ ('\\' | '"' | '$' | '`')) => value.push(literal),
                     other => value.extend(['\\'].into_iter().chain(other)),
                 },
                 '$' if characters.as_str().starts_with(starts_reference) => {
@@ -121,6 +130,7 @@ impl<'a> Reader<'a> {
                         return Err("references expand beyond the size limit");
                     }
                     value.push_str(&earlier.text);
+                    self.referenced.insert(name.to_owned());
                     characters = rest.chars();
                 }
                 other => value.push(other),
@@ -132,4 +142,26 @@ impl<'a> Reader<'a> {
 
 fn is_blank_or_comment(text: &str) -> bool {
     matches!(text.trim_start().chars().next(), None | Some('#'))
+}
+
+pub(super) fn is_name_character(next: char) -> bool {
+    next.is_alphanumeric() || "_.-".contains(next)
+}
+
+/// Writes a value so that [`parse`] returns it unchanged.
+pub(super) fn quote(value: &str) -> String {
+    if value
+        .chars()
+        .all(|next| is_name_character(next) || "/:@,+=%".contains(next))
+    {
+        return value.to_owned();
+    }
+    if !value.contains(['\'', '\r']) {
+        return format!("'{value}'");
+    }
+    let escaped = value
+        .replace('\\', r"\\")
+        .replace('"', "\\\"")
+        .replace('$', r"\$");
+    format!("\"{}\"", escaped.replace('`', r"\`").replace('\r', r"\r"))
 }

@@ -20,6 +20,15 @@ pub enum SettingsForm {
     Env,
 }
 
+/// A setting whose value contains that of another, through `${…}`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reference {
+    /// The setting that has the reference.
+    pub name: String,
+    /// The setting that it refers to.
+    pub source: String,
+}
+
 impl SettingsForm {
     /// The format's display name, which is also one of its extensions.
     pub const fn name(self) -> &'static str {
@@ -49,13 +58,35 @@ impl SettingsForm {
     ///
     /// [`DocumentError`], with the line, if the text is malformed or gives a setting two values.
     pub fn parse(self, text: &str) -> Result<Node, DocumentError> {
-        let with_line_feeds = || text.replace("\r\n", "\n").replace('\r', "\n");
         match self {
             Self::Document(Form::Yaml) => yaml_stream::parse(text),
             Self::Document(Form::Toml) => parse(text, Form::Toml),
             Self::Document(Form::Json) => parse(&json_comments::strip(text).json, Form::Json),
-            Self::Properties => properties::parse(&with_line_feeds()).map(Node::Map),
-            Self::Env => dotenv::parse(&with_line_feeds()).map(Node::Map),
+            Self::Properties => properties::parse(&with_line_feeds(text)).map(Node::Map),
+            Self::Env => Ok(Node::Map(dotenv::parse(&with_line_feeds(text))?.0)),
+        }
+    }
+
+    /// The references that [`Self::parse`] expands in a text that it accepts.
+    pub fn references(self, text: &str) -> Vec<Reference> {
+        match self {
+            Self::Env => dotenv::parse(&with_line_feeds(text)).unwrap_or_default().1,
+            Self::Document(_) | Self::Properties => Vec::new(),
+        }
+    }
+
+    /// Writes one setting of a flat format, with its line end. `None` if the format cannot have this name.
+    pub fn flat_entry(self, name: &str, value: &str) -> Option<String> {
+        match self {
+            Self::Env if name.chars().all(dotenv::is_name_character) => {
+                Some(format!("{name}={}\n", dotenv::quote(value)))
+            }
+            Self::Properties => Some(format!(
+                "{}={}\n",
+                properties::escape(name, true),
+                properties::escape(value, false)
+            )),
+            Self::Env | Self::Document(_) => None,
         }
     }
 
@@ -95,6 +126,10 @@ pub fn check_syntax(text: &str, form: Form) -> Result<(), DocumentError> {
             parse(json, form).map(drop)
         }
     }
+}
+
+fn with_line_feeds(text: &str) -> String {
+    text.replace("\r\n", "\n").replace('\r', "\n")
 }
 
 fn line_error(line: u64, problem: impl Into<String>) -> DocumentError {

@@ -70,3 +70,19 @@ fn unescape(text: &str) -> Option<String> {
     }
     String::from_utf16(&units).ok()
 }
+
+/// Writes a name or a value in ASCII, which Java reads the same in every encoding.
+pub(super) fn escape(text: &str, is_name: bool) -> String {
+    let units = text.encode_utf16().enumerate().map(|(index, unit)| {
+        match u8::try_from(unit).map(char::from) {
+            Ok('\n') => r"\n".to_owned(),
+            Ok('\\') => r"\\".to_owned(),
+            Ok(next @ (' ' | '=' | ':' | '#' | '!')) if is_name || index == 0 => {
+                format!("\\{next}")
+            }
+            Ok(next @ ' '..='~') => next.to_string(),
+            _ => format!("\\u{unit:04X}"),
+        }
+    });
+    units.collect()
+}

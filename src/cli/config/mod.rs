@@ -6,6 +6,7 @@
 
 mod cached;
 pub(super) mod exec;
+mod export;
 pub(super) mod flag;
 mod preview;
 mod quota;
@@ -25,6 +26,8 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use quorate_client::Client;
 use quorate_client::config::{Config, ConfigError, Plan};
+use quorate_documents::Reference;
+use quorate_transfer::marks;
 use quorate_types::Reason;
 
 use super::error::CliError;
@@ -50,7 +53,7 @@ pub(super) enum ConfigCommand {
     /// Show the values under a prefix
     Show(read::ShowArgs),
     /// Export the values under a prefix to a directory or a single document
-    Export(read::ExportArgs),
+    Export(export::ExportArgs),
     /// Manage JSON Schemas that validate values
     #[command(subcommand)]
     Schema(schema::SchemaCommand),
@@ -85,10 +88,51 @@ impl BundleArgs {
         read_bundle(&self.path, !self.no_check).map_err(|error| source_error(&error))
     }
 
-    async fn plan(&self, config: &Config) -> Result<Plan, CliError> {
-        let Bundle { keys, document } = self.read()?;
+    /// Rejects a bundle that would print a secret, and store it unencrypted.
+    async fn check_secrets(
+        &self,
+        bundle: &Bundle,
+        client: &Client,
+        prefix: &str,
+    ) -> Result<(), CliError> {
+        let secrets = client.secrets().await?.under(prefix);
+        let mark = |name: &str| format!("run `quorate config secret mark {prefix}{name}`");
+        if let Some(Reference { name, source }) = bundle.exposed_secret(|key| secrets.covers(key)) {
+            return Err(CliError::usage(
+                format!(
+                    "{name} would contain the secret {source}, but is not a secret; nothing was changed"
+                ),
+                format!("{}, or remove the reference", mark(&name)),
+            ));
+        }
+        let is_exposed = |exported: &String| {
+            bundle
+                .keys
+                .keys()
+                .any(|key| key.starts_with(exported.as_bytes()) && !secrets.covers(key))
+        };
+        match marks::read(&self.path)?.into_iter().find(is_exposed) {
+            None => Ok(()),
+            Some(name) => Err(CliError::usage(
+                format!(
+                    "{prefix}{name} was exported as a secret, but is not marked here; nothing was changed"
+                ),
+                format!(
+                    "{}, or delete {} to store it unencrypted",
+                    mark(&name),
+                    marks::file_of(&self.path).display()
+                ),
+            )),
+        }
+    }
+
+    async fn plan(&self, client: &Client, config: &Config) -> Result<Plan, CliError> {
+        let bundle = self.read()?;
+        self.check_secrets(&bundle, client, config.prefix().as_str())
+            .await?;
+        let Bundle { keys, document } = bundle;
         let plan = config.plan(keys, self.prune).await?.revealing(self.reveal);
-        Ok(plan.with_document(document.map_or_else(Bytes::new, read::encode_document)))
+        Ok(plan.with_document(document.map_or_else(Bytes::new, export::encode_document)))
     }
 }
 
@@ -101,7 +145,7 @@ pub(super) async fn run(command: ConfigCommand, session: Session) -> Result<(), 
         ConfigCommand::History(args) => read::history(args, session).await,
         ConfigCommand::Rollback(args) => step::roll_back(args, session).await,
         ConfigCommand::Show(args) => read::show(args, session).await,
-        ConfigCommand::Export(args) => read::export(args, session).await,
+        ConfigCommand::Export(args) => export::run(args, session).await,
         ConfigCommand::Schema(command) => schema::run(command, session).await,
         ConfigCommand::Secret(command) => secret::run(command, session).await,
         ConfigCommand::Quota(command) => quota::run(command, session).await,

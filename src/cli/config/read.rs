@@ -1,26 +1,23 @@
-//! `quorate config history`, `show` and `export`: the commands that only read configuration.
+//! `quorate config history` and `show`.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
 use quorate_client::config::{
     Config, LayeredValue, StepInfo, StepKind, explain_layers, split_layers,
 };
-use quorate_documents::{Form, Node, SettingsForm, write};
-use quorate_transfer::{Target, display_key};
+use quorate_transfer::display_key;
 use quorate_types::Timestamp;
 use serde_json::{Map, json};
 
 use super::super::error::CliError;
 use super::super::exit::Exit;
 use super::super::global::Session;
-use super::super::output::{Output, write_file};
+use super::super::output::Output;
 use super::config;
 use crate::cli::output::table::table;
-use crate::config::{flatten, nest};
 use crate::value_json::put_bytes;
 
 #[derive(Args, Debug)]
@@ -62,27 +59,6 @@ pub(in crate::cli) struct ShowArgs {
     /// Show the values of secrets
     #[arg(long)]
     reveal: bool,
-}
-
-#[derive(Args, Debug)]
-#[command(after_help = "Example:
-  quorate config export app ./conf.d
-  quorate config export app app.yaml
-  quorate config export app app.json --step 12
-
-Exporting to a directory writes each value to a file, byte for byte. A path that ends in .yaml,
-.toml or .json produces a single document. If the last step was applied from a document, that
-document is reproduced with any later changes. Other keys become nested maps: values that parse as
-a number, boolean, list or map get that type, and all others are strings. The output gets its
-final name only once it is complete.")]
-pub(in crate::cli) struct ExportArgs {
-    /// Key prefix
-    prefix: OsString,
-    /// Directory, or .yaml, .yml, .toml or .json file to create; must not exist
-    path: PathBuf,
-    /// Export the state after this step instead of the current state
-    #[arg(long, value_name = "STEP", value_parser = clap::value_parser!(u64).range(1..))]
-    step: Option<u64>,
 }
 
 pub(super) async fn history(args: HistoryArgs, session: Session) -> Result<(), CliError> {
@@ -139,7 +115,7 @@ fn step_json(step: &StepInfo) -> serde_json::Value {
 }
 
 /// Reads the values under a prefix by relative key, each with its revision if known.
-async fn values(
+pub(super) async fn values(
     config: &Config,
     step: Option<u64>,
 ) -> Result<BTreeMap<Bytes, (Bytes, Option<u64>)>, CliError> {
@@ -155,7 +131,7 @@ async fn values(
     Ok(values.collect())
 }
 
-fn no_keys_error(config: &Config) -> CliError {
+pub(super) fn no_keys_error(config: &Config) -> CliError {
     CliError::refused(
         Exit::NotFound,
         format!("no keys under {:?}", config.prefix().as_str()),
@@ -246,100 +222,4 @@ fn print_value(output: &mut Output, key: &[u8], value: &[u8]) -> Result<(), CliE
         Ok(text) => output.line(format_args!("{key} = {}", text.trim_end_matches('\n'))),
         Err(_) => output.line(format_args!("{key} = {} B of binary data", value.len())),
     }
-}
-
-pub(super) async fn export(args: ExportArgs, session: Session) -> Result<(), CliError> {
-    let Session { client, mut output } = session;
-    let config = config(&client, &args.prefix)?;
-    let values = values(&config, args.step).await?;
-    if values.is_empty() {
-        return Err(no_keys_error(&config));
-    }
-    match Form::of_name(args.path.as_os_str().as_encoded_bytes()) {
-        Some(form) => {
-            let source = source(&config, args.step).await?;
-            export_document(&args.path, form, &values, source)?;
-        }
-        None => export_dir(&args.path, &values)?,
-    }
-    let (keys, path) = (values.len(), args.path.display().to_string());
-    let message = format!("{keys} key(s) to {path}");
-    output.text_or_json(message, &json!({"keys": keys, "path": path}))?;
-    output.flush()
-}
-
-fn export_dir(path: &Path, values: &BTreeMap<Bytes, (Bytes, Option<u64>)>) -> Result<(), CliError> {
-    let mut target = Target::create(path, b"")?;
-    for (key, (value, _)) in values {
-        if let Err(reason) = target.put(key, value)? {
-            return Err(CliError::refused(
-                Exit::Failed,
-                format!(
-                    "cannot export key {:?} as a file: {reason}",
-                    display_key(key)
-                ),
-                "`quorate export PREFIX --to FILE.jsonl` supports all keys",
-            ));
-        }
-    }
-    Ok(target.finish()?)
-}
-
-/// Encodes a source document for storage with its step: a line with the format name, then the text.
-pub(super) fn encode_document((form, text): (SettingsForm, String)) -> Bytes {
-    Bytes::from(format!("{}\n{text}", form.name()))
-}
-
-/// The original document that a step was applied from, if known.
-async fn source(
-    config: &Config,
-    step: Option<u64>,
-) -> Result<Option<(SettingsForm, String, Node)>, CliError> {
-    let steps = config.steps(usize::from(step.is_none())).await?;
-    let mut steps = steps.iter();
-    let Some(step) = steps.find(|info| step.is_none_or(|number| info.number == number)) else {
-        return Ok(None);
-    };
-    let Some(stored) = config.document(step).await? else {
-        return Ok(None);
-    };
-    let stored = String::from_utf8_lossy(&stored);
-    Ok(stored.split_once('\n').and_then(|(name, text)| {
-        let form = SettingsForm::of_name(format!(".{name}").as_bytes())?;
-        let document = form.parse(text).ok()?;
-        Some((form, text.to_owned(), document))
-    }))
-}
-
-fn export_document(
-    path: &Path,
-    form: Form,
-    values: &BTreeMap<Bytes, (Bytes, Option<u64>)>,
-    source: Option<(SettingsForm, String, Node)>,
-) -> Result<(), CliError> {
-    if let Some((source_form, text, document)) = &source
-        && *source_form == SettingsForm::Document(form)
-        && let Ok(keys) = flatten(document)
-        && keys.len() == values.len()
-        && keys.iter().all(|(key, value)| {
-            let current = values.get(key.as_bytes());
-            current.is_some_and(|(current, _)| current == value)
-        })
-    {
-        return write_file(path, text.as_bytes());
-    }
-    let source = source.map(|(_, _, document)| document);
-    let keys = values.iter().map(|(key, (value, _))| (key, value));
-    let document = nest(keys, source.as_ref()).map_err(|error| {
-        CliError::refused(
-            Exit::Failed,
-            error.to_string(),
-            "export to a directory instead",
-        )
-    })?;
-    let text = write(&document, form).map_err(|error| {
-        let hint = "export to a .json file or a directory instead";
-        CliError::refused(Exit::Failed, error.to_string(), hint)
-    })?;
-    write_file(path, text.as_bytes())
 }

@@ -113,7 +113,7 @@ struct StepArgs {
 pub(super) async fn diff(args: DiffArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let config = config(&client, &args.bundle.prefix)?;
-    let plan = args.bundle.plan(&config).await?;
+    let plan = args.bundle.plan(&client, &config).await?;
     preview::print(&mut output, &plan)?;
     output.flush()?;
     if args.exit_code && !plan.is_empty() {
@@ -127,7 +127,7 @@ pub(super) async fn apply(args: ApplyArgs, session: Session) -> Result<(), CliEr
     let Session { client, mut output } = session;
     let config = config(&client, &args.bundle.prefix)?.keep_history(args.signed.keep_history);
     let stages = args.rollout.options()?;
-    let plan = args.bundle.plan(&config).await?;
+    let plan = args.bundle.plan(&client, &config).await?;
     if !args.signed.dry_run {
         rollout::check_none_running(&config).await?;
     }

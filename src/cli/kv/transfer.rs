@@ -9,22 +9,25 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use quorate_client::secrets::MARK_PREFIX;
 use quorate_client::{Client, ReadOptions, ScanOptions};
 use quorate_proto::options::from_wire;
 use quorate_transfer::{
     self as transfer, ImportOptions, ImportSummary, Levels, Observer, PipelinedStore,
     RecordOptions, SkipKind, Target, TransferError,
 };
+use quorate_types::config_keys::CONFIG_FOLDERS;
 use quorate_types::{ConflictPolicy, KeyspaceOptions, Mode, Reason, Revision, format_duration};
 use serde_json::{Value, json};
 
 use super::consistency::LevelArgs;
 use crate::cli::cluster::backup::from_etcd;
 use crate::cli::error::CliError;
+use crate::cli::exit::Exit;
 use crate::cli::global::Session;
 use crate::cli::input;
-use crate::cli::output::table;
 use crate::cli::output::terminal::write_stderr;
+use crate::cli::output::{Output, table};
 use crate::cli::signal::stop_signals;
 
 /// Interval between redraws of a progress bar.
@@ -69,6 +72,9 @@ pub(in crate::cli) struct ImportArgs {
     /// Follow symbolic links instead of skipping them
     #[arg(long)]
     follow_links: bool,
+    /// Store exported secrets unencrypted, instead of marking their prefixes first
+    #[arg(long, conflicts_with = "from_etcd")]
+    plain_secrets: bool,
     #[command(flatten)]
     level: LevelArgs,
     #[command(flatten)]
@@ -152,6 +158,9 @@ pub(in crate::cli) async fn import(args: ImportArgs, session: Session) -> Result
             decimal_separator: args.decimal_separator.and_then(|it| it.chars().next()),
         },
     };
+    if !args.plain_secrets {
+        mark_secrets(&client, &options, &mut output).await?;
+    }
     let mut signals = stop_signals()?;
     let total = std::io::stderr()
         .is_terminal()
@@ -177,6 +186,37 @@ pub(in crate::cli) async fn import(args: ImportArgs, session: Session) -> Result
     }
     output.flush()?;
     Ok(result?)
+}
+
+/// Marks the prefixes that were secret where the input was exported.
+async fn mark_secrets(
+    client: &Client,
+    options: &ImportOptions,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    for mark in transfer::marks::of_import(options)? {
+        if client.secrets().await?.covers(mark.as_bytes()) {
+            continue;
+        }
+        client.set_secret(&mark, true).await.map_err(|error| {
+            CliError::refused(
+                Exit::from(&error),
+                format!("nothing was imported: failed to mark {mark:?} secret: {error}"),
+                "the input has secrets; `quorate config secret mark` protects them, and --plain-secrets stores them unencrypted",
+            )
+        })?;
+        output.notice(&format!("{mark:?} is marked secret, as in the export"));
+        // The import does not write a key that already has its value.
+        if !client
+            .rewrite_secrets(&[mark])
+            .await
+            .is_ok_and(|it| it.skipped.is_empty())
+        {
+            output
+                .notice("existing values may be unencrypted: run `quorate config secret rewrite`");
+        }
+    }
+    Ok(())
 }
 
 fn skipped(summary: &ImportSummary) -> u64 {
@@ -261,7 +301,24 @@ pub(in crate::cli) async fn export(args: ExportArgs, session: Session) -> Result
     let keyspace = keyspace_options(&client).await?.unwrap_or_default();
     check_export_format(&client, &keyspace, &args.to)?;
     let mut signals = stop_signals()?;
-    let target = Target::create(&args.to, &prefix)?;
+    let mut target = Target::create(&args.to, &prefix)?;
+    if keyspace
+        .schemas
+        .keys()
+        .any(|name| name.starts_with(MARK_PREFIX))
+    {
+        let (secrets, start) = (
+            client.secrets().await?,
+            prefix.utf8_chunks().next().map_or("", |it| it.valid()),
+        );
+        if secrets.overlaps(start)
+            || start.starts_with(CONFIG_FOLDERS)
+            || CONFIG_FOLDERS.starts_with(start)
+        {
+            target.protect(secrets)?;
+            output.notice("secrets are exported unencrypted, readable only by you; `quorate import` encrypts them again");
+        }
+    }
     let mut progress = Progress::show(None);
     let exporting = transfer::export_keyspace(&client, &keyspace, options, target, &mut progress);
     let exported = tokio::select! {

@@ -73,7 +73,7 @@ pub(super) fn invalid(path: &Path, problem: impl Into<String>) -> TransferError 
 
 type Text = BufReader<TextReader<File>>;
 
-fn open_text(path: &Path) -> Result<Text, TransferError> {
+pub(super) fn open_text(path: &Path) -> Result<Text, TransferError> {
     let file = File::open(path).map_err(|error| TransferError::file("open", path, error))?;
     Ok(BufReader::new(TextReader::new(file)))
 }
