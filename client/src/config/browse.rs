@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use quorate_types::config_keys::CONFIG_FOLDERS;
+use quorate_types::config_keys::{CONFIG_FOLDERS, escape};
+use quorate_types::prefix_end;
 
 use super::error::ConfigError;
 use super::layout::{ConfigPrefix, unescape};
@@ -28,12 +29,22 @@ impl Client {
     ///
     /// See [`ConfigError`]. Requires permission to read the whole keyspace.
     pub async fn config_prefixes(&self, limit: usize) -> Result<Vec<ConfigPrefix>, ConfigError> {
+        self.nested_prefixes("", limit).await
+    }
+
+    /// Lists up to `limit` prefixes with metadata below `parent`. The empty parent includes itself.
+    pub(super) async fn nested_prefixes(
+        &self,
+        parent: &str,
+        limit: usize,
+    ) -> Result<Vec<ConfigPrefix>, ConfigError> {
         let mut found = Vec::new();
-        let mut start = Bytes::from_static(CONFIG_FOLDERS.as_bytes());
+        let mut start = Bytes::from(format!("{CONFIG_FOLDERS}{}", escape(parent.as_bytes())));
+        let end = prefix_end(&start);
         for _ in 0..limit {
             let next = ScanOptions {
                 start,
-                end: dir_end(CONFIG_FOLDERS),
+                end: end.clone(),
                 keys_only: true,
                 limit: 1,
                 read: linearizable(),

@@ -79,6 +79,11 @@ impl ConfigPrefix {
         Bytes::from(format!("{}rollout", self.dir()))
     }
 
+    /// The common prefix of the records of rollouts that were rolled back.
+    pub(super) fn failed_prefix(&self) -> String {
+        format!("{}failed/", self.dir())
+    }
+
     /// The common prefix of a rollout's staged keys.
     pub(super) fn staged_prefix(&self, id: u64) -> String {
         format!("{}{id}/", self.staging_prefix())

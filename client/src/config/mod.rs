@@ -31,7 +31,8 @@ pub use live::{ConfigValues, InstanceReport, LiveConfig, LiveEvent, RestartTurn,
 pub use merge::{Conflict, Merged, Tree, merge_values};
 pub use plan::{Change, Plan};
 pub use rollout::{
-    ConfigStatus, Drift, Instances, Rollout, RolloutDriver, RolloutOptions, RolloutState, Stage,
+    ConfigStatus, Drift, DriverHost, DriverState, Instances, Rollout, RolloutDriver,
+    RolloutOptions, RolloutSource, RolloutState, Stage,
 };
 pub use step::{StepInfo, StepKind};
 pub use store::{Config, ConfigState, Stepped};

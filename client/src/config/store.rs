@@ -139,9 +139,21 @@ impl Config {
         self.read_state(false).await
     }
 
-    pub(super) async fn read_state(&self, keys_only: bool) -> Result<ConfigState, ConfigError> {
+    async fn read_state(&self, keys_only: bool) -> Result<ConfigState, ConfigError> {
         // Read the head first, so that the step's compares detect any later change.
         let head = self.head().await?;
+        Ok(ConfigState {
+            prefix: self.prefix.clone(),
+            entries: self.read_entries(keys_only).await?,
+            head,
+            unreadable: BTreeMap::new(),
+        })
+    }
+
+    pub(super) async fn read_entries(
+        &self,
+        keys_only: bool,
+    ) -> Result<BTreeMap<Bytes, StoredValue>, ConfigError> {
         let mut scan = ScanOptions::prefix(self.prefix.as_str().to_owned());
         scan.read = linearizable();
         scan.keys_only = keys_only;
@@ -159,12 +171,7 @@ impl Config {
                 entries.insert(key, StoredValue { value, revision });
             }
         }
-        Ok(ConfigState {
-            prefix: self.prefix.clone(),
-            entries,
-            head,
-            unreadable: BTreeMap::new(),
-        })
+        Ok(entries)
     }
 
     /// Like [`read`](Self::read), but tolerates secrets whose encryption key is missing.

@@ -59,6 +59,11 @@ pub(super) const METRICS: &[(Kind, &str, &str)] = &[
     ),
     (
         Counter,
+        "quorate_config_rollouts_total",
+        "Staged rollouts that have ended, by outcome.",
+    ),
+    (
+        Counter,
         "quorate_conflicts_made_total",
         "Eventual writes whose response reported concurrent values, by keyspace.",
     ),

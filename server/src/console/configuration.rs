@@ -1,10 +1,11 @@
-//! The console's configuration endpoints: prefixes, their steps, the changes of a step, and rollback.
+//! The console's configuration endpoints: prefixes, their steps, the changes of a step or rollout, rollback
+//! and abort.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::response::Response;
 use bytes::Bytes;
-use quorate_client::config::{Change, Config, ConfigError, Plan, StepInfo};
+use quorate_client::config::{Change, Config, ConfigError, Plan, Rollout, StepInfo};
 use quorate_client::secrets::MASK;
 use quorate_documents::{LineChange, line_changes};
 use quorate_types::chain;
@@ -56,6 +57,21 @@ pub(super) async fn roll_back(request: ConsoleRequest) -> Response {
     json_response(Box::pin(apply_rollback(&request)).await)
 }
 
+/// Rolls back the rollout `id`, if it is still running.
+pub(super) async fn abort(request: ConsoleRequest) -> Response {
+    json_response(Box::pin(abort_rollout(&request)).await)
+}
+
+async fn abort_rollout(request: &ConsoleRequest) -> Result<Value, Status> {
+    let aborted = open_config(request)?
+        .abort_rollout_if(request.number("id")?)
+        .await;
+    let aborted = aborted
+        .map_err(config_error_status)?
+        .ok_or_else(|| conflict_error("The rollout"))?;
+    Ok(json!({"done": format!("Aborted rollout {}.", aborted.id)}))
+}
+
 fn open_config(request: &ConsoleRequest) -> Result<Config, Status> {
     request
         .client()?
@@ -73,9 +89,24 @@ async fn load_steps(request: &ConsoleRequest) -> Result<Value, Status> {
         json!({"steps": steps.iter().map(step_to_json).collect::<Vec<_>>(), "step": chosen});
     let _permit = PLANS.acquire().await;
     output["status"] = match config.status().await {
-        Ok(status) => status.to_json(),
+        Ok(status) => {
+            if let Some(rollout) = status.rollout.as_ref().filter(|it| it.is_running() && it.source.is_none())
+   // It may have ended meanwhile.
+   && let Ok((plan, author)) = config.staged_plan(rollout).await
+            {
+                let keys = plan.changes.len();
+                let changes = masked_diff(request, &config, plan.changes).await?;
+                output["staged"] = json!({"author": author, "keys": keys, "changes": changes});
+            }
+            status.to_json()
+        }
         Err(error) => json!({"error": chain(&error)}),
     };
+    let failed = config
+        .failed_rollouts()
+        .await
+        .map_err(config_error_status)?;
+    output["failed"] = failed.iter().map(Rollout::to_json).collect();
     let Some(number) = chosen else {
         return Ok(output);
     };
@@ -86,20 +117,35 @@ async fn load_steps(request: &ConsoleRequest) -> Result<Value, Status> {
             .map_err(config_error_status)?
     } else {
         let plan = config
-            .plan_back(chosen, false)
+            .plan_back_with(chosen, false, restores_secrets(request))
             .await
             .map_err(config_error_status)?;
-        output["back"] = json!({"seen": fingerprint(&plan), "keys": plan.changes.len()});
+        let withheld = plan.withheld_secrets.iter().take(CHANGES_MAX);
+        let withheld: Value = withheld.map(|key| bytes_to_json(key, usize::MAX)).collect();
+        output["back"] =
+            json!({"withheld": withheld, "seen": fingerprint(&plan), "keys": plan.changes.len()});
         plan.changes
     };
+    output["changes"] = masked_diff(request, &config, changes).await?;
+    Ok(output)
+}
+
+fn restores_secrets(request: &ConsoleRequest) -> bool {
+    request.query.text("back") == "secrets"
+}
+
+async fn masked_diff(
+    request: &ConsoleRequest,
+    config: &Config,
+    changes: BTreeMap<Bytes, Change>,
+) -> Result<Value, Status> {
     let masked = changes
         .keys()
         .filter(|key| request.is_masked(&config.prefix().key(key)))
         .cloned()
         .collect();
     let compared = tokio::task::spawn_blocking(move || changes_to_json(&changes, &masked)).await;
-    output["changes"] = compared.map_err(|error| Status::internal(error.to_string()))?;
-    Ok(output)
+    compared.map_err(|error| Status::internal(error.to_string()))
 }
 
 async fn apply_rollback(request: &ConsoleRequest) -> Result<Value, Status> {
@@ -108,13 +154,27 @@ async fn apply_rollback(request: &ConsoleRequest) -> Result<Value, Status> {
         open_config(request)?.keep_history(u64::MAX),
         request.number("step")?,
     );
+    if let Some(rollout) = config
+        .rollout()
+        .await
+        .map_err(config_error_status)?
+        .filter(Rollout::is_running)
+    {
+        return Err(Status::aborted(format!(
+            "Rollout {} is running; nothing was changed. Wait for it, or abort it.",
+            rollout.id
+        )));
+    }
     let _permit = PLANS.acquire().await;
     let plan = config
-        .plan_back(to, false)
+        .plan_back_with(to, false, restores_secrets(request))
         .await
         .map_err(config_error_status)?;
     if fingerprint(&plan) != request.query.text("seen") {
         return Err(conflict_error("The configuration"));
+    }
+    if !plan.is_worth_a_step() {
+        return Ok(json!({"done": "Nothing to change."}));
     }
     let user = request
         .gateway

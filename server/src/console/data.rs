@@ -15,7 +15,7 @@ use super::request::error_response;
 use super::{configuration, flags, keys, ranges};
 
 /// The paths of the endpoints, and their access rules.
-pub(crate) const PAGES: [(&str, Rule); 11] = [
+pub(crate) const PAGES: [(&str, Rule); 12] = [
     // Every user may see the nodes. Range counts cover only keyspaces that the user may read.
     ("/console/data/cluster", Rule::User),
     // Filtered by the user's permissions.
@@ -26,6 +26,7 @@ pub(crate) const PAGES: [(&str, Rule); 11] = [
     ("/console/data/prefixes", Rule::Request),
     ("/console/data/steps", Rule::Request),
     ("/console/data/flags", Rule::Request),
+    ("/console/data/do/abort", Rule::Request),
     ("/console/data/do/resolve", Rule::Request),
     ("/console/data/do/roll-back", Rule::Request),
     ("/console/data/do/switch", Rule::Request),
@@ -41,6 +42,7 @@ pub(super) fn router(gateway: Gateway) -> Router {
         .route("/console/data/prefixes", get(configuration::prefixes))
         .route("/console/data/steps", get(configuration::steps))
         .route("/console/data/flags", get(flags::flags))
+        .route("/console/data/do/abort", post(configuration::abort))
         .route("/console/data/do/resolve", post(keys::resolve))
         .route("/console/data/do/roll-back", post(configuration::roll_back))
         .route("/console/data/do/switch", post(flags::toggle))

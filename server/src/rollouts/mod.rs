@@ -2,33 +2,24 @@
 //! as a client of its own node. `discovery` finds them; the protocol is in `quorate_client::config`.
 
 mod discovery;
+mod host;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::{Request, Response};
-use futures::future::BoxFuture;
-use quorate_client::config::RolloutDriver;
-use quorate_client::{Client, ClientError, ClientOptions, InProcess};
+use quorate_client::config::{DriverState, RolloutDriver};
 use quorate_gateway::access::Principal;
-use quorate_gateway::request::handler::Handler;
 use quorate_gateway::{Gateway, WeakGateway};
 use quorate_proto::v1::link::Kind;
 use quorate_types::chain;
 use tokio::task::{AbortHandle, JoinSet};
-use tonic::body::Body;
-use tonic::codegen::Service;
 
 use self::discovery::{Discovery, StagedPrefix};
-use crate::grpc::native_services;
+use self::host::Host;
 
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The timeout of a request. The final step can be a transaction of 20 MiB.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of rollouts that a node drives at a time. Others wait.
 const DRIVERS_MAX: usize = 256;
 
@@ -37,7 +28,10 @@ pub(crate) async fn run(gateway: WeakGateway) {
     let Some(mut stop) = gateway.upgrade().map(|it| it.watch_stop()) else {
         return;
     };
-    let (mut discovery, mut pending) = (Discovery::default(), BTreeSet::new());
+    let (mut discovery, mut pending) = (Discovery::default(), Vec::new());
+    for outcome in ["completed", "rolled_back", "aborted"] {
+        host::count(outcome, 0);
+    }
     let (mut tasks, mut drivers) = (JoinSet::new(), BTreeMap::<StagedPrefix, AbortHandle>::new());
     while tokio::time::timeout(DISCOVERY_INTERVAL, stop.wait_for(|stop| *stop))
         .await
@@ -47,7 +41,12 @@ pub(crate) async fn run(gateway: WeakGateway) {
             return;
         };
         pending.extend(discovery.poll(&gateway).await);
-        while tasks.try_join_next().is_some() {}
+        while let Some(ended) = tasks.try_join_next() {
+            let again: Option<StagedPrefix> = ended.unwrap_or_default();
+            pending.extend(again);
+        }
+        let mut queued = BTreeSet::new();
+        pending.retain(|staged| queued.insert(staged.clone()));
         drivers.retain(|_, task| !task.is_finished());
         // A prefix that has a driver stays pending, because that driver may be about to finish.
         pending.retain(|staged| {
@@ -64,22 +63,20 @@ pub(crate) async fn run(gateway: WeakGateway) {
 }
 
 /// Drives one prefix until its staged keys are deleted, or this node no longer leads their range.
-async fn drive(gateway: Gateway, staged: StagedPrefix) {
+/// Returns a prefix that must be queued again: a mirror, which would otherwise keep its source waiting.
+async fn drive(gateway: Gateway, staged: StagedPrefix) -> Option<StagedPrefix> {
     let StagedPrefix {
         keyspace,
         prefix,
         range,
-    } = staged;
-    let (handler, name) = (native_services(&gateway).into_handler(), keyspace.clone());
-    let connect = move |principal| local_client(handler.clone(), &name, principal);
-    let Ok(Ok(config)) = connect(Principal::PROCESS).map(|client| client.config(prefix.as_str()))
-    else {
-        return;
-    };
-    let mut driver = RolloutDriver::new(
-        config,
-        Box::new(move |user| connect(Principal::delegated(user))),
-    );
+    } = staged.clone();
+    let host = Host::new(gateway.clone(), staged.clone());
+    let config = host
+        .connect(Principal::PROCESS)
+        .ok()?
+        .config(prefix.as_str())
+        .ok()?;
+    let mut driver = RolloutDriver::new(config, Box::new(host));
     let mut was_failing = false;
     while discovery::led_group(&gateway, range).is_some() {
         let catalog = gateway.node().catalog();
@@ -89,7 +86,7 @@ async fn drive(gateway: Gateway, staged: StagedPrefix) {
         let veto = match link.map(|link| link.kind()) {
             None => None,
             // The source cluster drives it, until this copy is promoted.
-            Some(Kind::Copy) => return,
+            Some(Kind::Copy) => return None,
             // Compares do not span clusters, so one could complete a rollout that the other rolls back.
             Some(Kind::BothWays | Kind::Joined | Kind::Unspecified) => {
                 Some("a keyspace with a two-way link does not support staged rollouts")
@@ -97,11 +94,12 @@ async fn drive(gateway: Gateway, staged: StagedPrefix) {
         };
         let result = driver.tick(veto).await;
         match &result {
-            Ok(false) => return,
+            Ok(DriverState::Done) => return None,
+            Ok(DriverState::Mirroring) => return Some(staged),
             Err(error) if !was_failing => {
                 tracing::warn!(keyspace, %prefix, error = chain(error), "failed to advance a rollout; retrying");
             }
-            Ok(true) | Err(_) => {}
+            Ok(DriverState::Busy) | Err(_) => {}
         }
         was_failing = result.is_err();
         tokio::time::sleep(if was_failing {
@@ -111,36 +109,5 @@ async fn drive(gateway: Gateway, staged: StagedPrefix) {
         })
         .await;
     }
-}
-
-fn local_client(
-    handler: Handler,
-    keyspace: &str,
-    principal: Principal,
-) -> Result<Client, ClientError> {
-    let options = ClientOptions {
-        keyspace: keyspace.to_owned(),
-        timeout: REQUEST_TIMEOUT,
-        ..ClientOptions::default()
-    };
-    Client::in_process(options, Arc::new(LocalServices { handler, principal }))
-}
-
-/// Calls this node's services as a principal. The services authorize each request for keys.
-#[derive(Debug)]
-struct LocalServices {
-    handler: Handler,
-    principal: Principal,
-}
-
-impl InProcess for LocalServices {
-    fn call(&self, mut call: Request<Body>) -> BoxFuture<'static, Response<Body>> {
-        call.extensions_mut().insert(self.principal.clone());
-        let response = self.handler.clone().call(call);
-        Box::pin(async move {
-            response
-                .await
-                .unwrap_or_else(|never: Infallible| match never {})
-        })
-    }
+    None
 }

@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use bytes::Bytes;
 use clap::Args;
 use quorate_client::config::{
-    Config, LayeredValue, StepInfo, StepKind, explain_layers, split_layers,
+    Config, LayeredValue, Rollout, StepInfo, StepKind, explain_layers, split_layers,
 };
 use quorate_transfer::display_key;
 use quorate_types::Timestamp;
@@ -25,6 +25,8 @@ use crate::value_json::put_bytes;
   quorate config history app
   quorate config history app --limit 5 --output json
 
+Rollouts that were rolled back are listed without a step number; in JSON, as `failed_rollouts` of
+the step that they would have replaced.
 Times are taken from the clock of the client that applied the step.")]
 pub(in crate::cli) struct HistoryArgs {
     /// Key prefix
@@ -65,7 +67,10 @@ pub(super) async fn history(args: HistoryArgs, session: Session) -> Result<(), C
     let Session { client, mut output } = session;
     let config = config(&client, &args.prefix)?;
     let steps = config.steps(args.limit).await?;
-    if steps.is_empty() {
+    let failed = config.failed_rollouts().await?;
+    let failed_after = |step: u64| failed.iter().filter(move |it| it.step == step + 1);
+    let is_from_start = args.limit == 0 || steps.len() < args.limit;
+    if steps.is_empty() && failed.is_empty() {
         return Err(CliError::refused(
             Exit::NotFound,
             format!("nothing was applied under {:?}", config.prefix().as_str()),
@@ -74,11 +79,22 @@ pub(super) async fn history(args: HistoryArgs, session: Session) -> Result<(), C
     }
     if output.is_json() {
         for step in &steps {
-            output.json(&step_json(step))?;
+            let mut object = step_json(step);
+            object["failed_rollouts"] = failed_after(step.number).map(Rollout::to_json).collect();
+            output.json(&object)?;
+        }
+        if steps.is_empty() {
+            output.json(&json!({"step": 0, "failed_rollouts": Vec::from_iter(failed.iter().map(Rollout::to_json))}))?;
         }
     } else {
         let headers = ["step", "time", "author", "+", "~", "-", "what for"];
-        output.line(table(&headers, steps.iter().map(row)))?;
+        let rows = steps.iter().flat_map(|step| {
+            failed_after(step.number)
+                .map(failure_row)
+                .chain([row(step)])
+        });
+        let earliest = failed_after(0).filter(|_| is_from_start).map(failure_row);
+        output.line(table(&headers, rows.chain(earliest)))?;
     }
     output.flush()
 }
@@ -103,6 +119,16 @@ fn row(step: &StepInfo) -> [String; 7] {
         step.removed.to_string(),
         format!("{rollback_note}{}", display_key(first_line.as_bytes())),
     ]
+}
+
+fn failure_row(rollout: &Rollout) -> [String; 7] {
+    let time = Timestamp::from_millis(rollout.time_ms).to_rfc3339();
+    let text = format!(
+        "[rollout {} {rollout}] {}",
+        rollout.id,
+        rollout.message.lines().next().unwrap_or_default()
+    );
+    ["-", &time, &rollout.author, "", "", "", &text].map(|cell| display_key(cell.as_bytes()))
 }
 
 fn step_json(step: &StepInfo) -> serde_json::Value {

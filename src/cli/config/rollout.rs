@@ -30,7 +30,7 @@ pub(super) struct RolloutArgs {
     /// How long the instances of each stage must stay healthy
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_duration, requires = "stages")]
     bake: Duration,
-    /// Roll back if an instance takes longer than this to switch to the new version
+    /// Roll back if a stage waits this long for its next instance to switch to the new version
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration, requires = "stages")]
     stage_timeout: Duration,
     /// Return once the rollout has started, instead of waiting for it to end
@@ -85,8 +85,10 @@ impl RolloutArgs {
         if !output.is_json() {
             output.notice("the rollout continues if this command exits; `quorate config abort PREFIX` stops it");
         }
+        let mut shown = String::new();
         while rollout.is_running() && !self.detach {
-            if !output.is_json() {
+            if !output.is_json() && shown != rollout.to_string() {
+                shown = rollout.to_string();
                 print_rollout(output, &rollout)?;
             }
             rollout = next_state(config, &rollout).await?;
@@ -126,7 +128,10 @@ pub(super) async fn check_none_running(config: &Config) -> Result<(), CliError> 
     match config.rollout().await?.filter(Rollout::is_running) {
         Some(rollout) => Err(CliError::refused(
             Exit::Condition,
-            format!("rollout {} is running; nothing was changed", rollout.id),
+            format!(
+                "rollout {} is running ({rollout}); nothing was changed",
+                rollout.id
+            ),
             "wait for it, or roll it back with `quorate config abort PREFIX`",
         )),
         None => Ok(()),

@@ -1,5 +1,6 @@
 //! The stored record of a rollout, and its options. No I/O.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -9,6 +10,9 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of stages of a rollout.
 const STAGES_MAX: usize = 32;
+/// Longer reasons for a rollback are truncated, to fit the space that a rollout reserves.
+pub(super) const REASON_MAX_BYTES: usize = 500;
+pub(super) const ABORTED: &str = "aborted by an operator";
 
 /// How many instances run the new version in a stage, including those of earlier stages. Text form: `3`
 /// or `10%`.
@@ -124,6 +128,15 @@ pub enum RolloutState {
     RolledBack,
 }
 
+/// Identifies the rollout of a nested or enclosing prefix.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RolloutSource {
+    /// The prefix of its bundle.
+    pub prefix: String,
+    /// Its [`Rollout::id`].
+    pub id: u64,
+}
+
 /// The latest rollout of a prefix. It contains no configuration values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -150,6 +163,24 @@ pub struct Rollout {
     pub message: String,
     /// Why it was rolled back.
     pub reason: String,
+    /// The user who started it, or the stated author if there was none.
+    #[serde(default)]
+    pub author: String,
+    /// When it was started, in milliseconds since the Unix epoch by the author's clock; 0 if unknown.
+    #[serde(default)]
+    pub time_ms: u64,
+    /// Set if this record only mirrors another rollout for the instances of this prefix.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<RolloutSource>,
+    /// The selected instances that were unhealthy before. They cannot cause a rollback.
+    #[serde(default)]
+    pub(super) exempt: BTreeSet<String>,
+    /// The cohorts of which an instance has run the new version.
+    #[serde(default)]
+    pub(super) tested: BTreeSet<u32>,
+    /// When the driver last saw progress, by its clock, so that its successor continues the stage timeout.
+    #[serde(default)]
+    pub(super) progress_ms: u64,
 }
 
 impl Rollout {
@@ -161,20 +192,31 @@ impl Rollout {
         )
     }
 
+    /// Whether an operator rolled it back.
+    pub fn is_aborted(&self) -> bool {
+        self.reason == ABORTED
+    }
+
     pub(super) fn completed(&self) -> Self {
         Self {
             state: RolloutState::Completed,
             selected: Vec::new(),
+            exempt: BTreeSet::new(),
+            tested: BTreeSet::new(),
             ..self.clone()
         }
     }
 
     pub(super) fn rolled_back(&self, reason: String) -> Self {
+        let mut bytes = 0;
+        let fits = |next: &char| {
+            bytes += serde_json::json!(next).to_string().len() - 2;
+            bytes <= REASON_MAX_BYTES
+        };
         Self {
             state: RolloutState::RolledBack,
-            selected: Vec::new(),
-            reason,
-            ..self.clone()
+            reason: reason.chars().take_while(fits).collect(),
+            ..self.completed()
         }
     }
 
@@ -188,6 +230,9 @@ impl fmt::Display for Rollout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let stage = format!("stage {} of {}", self.stage, self.stages.len());
         let count = self.selected.len();
+        if let Some(RolloutSource { prefix, id }) = &self.source {
+            write!(f, "part of rollout {id} of {prefix:?}, ")?;
+        }
         match self.state {
             RolloutState::Checking if self.stage == 0 => {
                 write!(f, "checking which instances are alive")

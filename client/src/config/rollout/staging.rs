@@ -10,18 +10,22 @@ use quorate_types::limits::{MESSAGE_MAX_BYTES, TXN_OPERATIONS_MAX};
 use quorate_types::{FieldError, Revision, boxed_future};
 use serde::{Deserialize, Serialize};
 
-use super::{Rollout, RolloutOptions};
+use super::record::{ABORTED, REASON_MAX_BYTES};
+use super::{Rollout, RolloutOptions, RolloutState};
 use crate::config::draft::CHUNK_BYTES;
 use crate::config::layout::{STAGED_DELETE, STAGED_PUT, unescape};
 use crate::config::plan::ExtraKeys;
 use crate::config::store::{linearizable, rejected_index};
-use crate::config::{Config, ConfigError, Plan, StepKind};
+use crate::config::{Change, Config, ConfigError, Plan, StepKind};
 use crate::error::ClientError;
 use crate::operation::{Expect, Operation, Txn};
 use crate::options::WriteOptions;
 
 /// The subdirectory of a rollout's staged keys that holds the chunks of its [`StagedPlan`].
 const STAGED_PLAN: &str = "plan/";
+
+/// The number of most recent rollouts whose failures are kept.
+const FAILURES_KEPT: u64 = 100;
 
 /// What the final step needs in addition to the staged changes.
 #[derive(Serialize, Deserialize)]
@@ -30,12 +34,37 @@ struct StagedPlan {
     keep_steps: u64,
     /// The number of staged changes.
     changes: usize,
+    /// How many of the changed keys existed.
+    existing: Option<usize>,
     /// The bundle's other keys, escaped.
     unchanged: Vec<String>,
     document: String,
 }
 
-fn conflict(what: String) -> ConfigError {
+/// New values by name. `None` removes the key.
+pub(super) type StagedValues = BTreeMap<Bytes, Option<Bytes>>;
+
+/// The staged keys of a rollout.
+pub(super) struct Staged {
+    pub values: StagedValues,
+    /// The revision at which all of them were written.
+    pub revision: Revision,
+    /// The user whom the cluster recorded as their writer.
+    pub user: Option<String>,
+    plan: StagedPlan,
+}
+
+impl Staged {
+    pub(super) fn keep_steps(&self) -> u64 {
+        self.plan.keep_steps
+    }
+
+    pub(super) fn author(&self) -> &str {
+        self.user.as_ref().unwrap_or(&self.plan.author)
+    }
+}
+
+pub(super) fn conflict(what: String) -> ConfigError {
     ConfigError::Moved { moved: vec![what] }
 }
 
@@ -56,20 +85,24 @@ impl Config {
     ) -> Result<Rollout, ConfigError> {
         options.validate()?;
         self.check_layout().await?;
-        let (previous, revision) = self.stored_rollout().await?.unzip();
-        let (id, round) = match previous.flatten() {
+        let (previous, revision) = self.current_rollout().await?;
+        let (id, round) = match previous {
             Some(last) if last.is_running() => {
                 return Err(conflict(format!("rollout {} is running", last.id)));
             }
             Some(last) => (last.id.wrapping_add(1), last.round.wrapping_add(1)),
             None => (1, 1),
         };
-        if self.instances().await?.is_empty() {
+        if !self.may_have_audience(plan).await? {
             let prefix = self.prefix.as_str();
             let problem = format!(
                 "no instance follows {prefix:?}; start one with `quorate exec --restart`, or apply without stages"
             );
             return Err(FieldError::new("stages", problem).into());
+        }
+        if let Some(error) = plan.base.unreadable.values().next() {
+            // No instance can read the prefix until a plain step has replaced the secret.
+            return Err(error.clone().into());
         }
         self.validate_changes(plan).await?;
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
@@ -81,11 +114,14 @@ impl Config {
             stage_timeout_ms: millis(options.stage_timeout),
             step: plan.base.last_step().map_or(0, |step| step.number) + 1,
             message: message.to_owned(),
+            author: author.to_owned(),
+            time_ms: crate::environment::wall_clock().0 / 1000,
             ..Rollout::default()
         };
         let mut txn = self.replace_record(revision, &rollout);
         txn.compare.extend(self.plan_transaction(plan).compare);
         txn.then.extend(self.staged_keys(id, plan, author));
+        txn.then.push(self.reservation(&rollout));
         if self.try_commit(txn).await? {
             Ok(rollout)
         } else if self.stored_rollout().await?.unzip().1 != revision {
@@ -101,10 +137,20 @@ impl Config {
     ///
     /// [`ConfigError::Client`].
     pub async fn abort_rollout(&self) -> Result<Option<Rollout>, ConfigError> {
-        while let Some((Some(rollout), revision)) = self.stored_rollout().await?
+        self.abort_rollout_if(None).await
+    }
+
+    /// Like [`abort_rollout`](Self::abort_rollout). With `id`, it leaves any other rollout running.
+    ///
+    /// # Errors
+    ///
+    /// [`ConfigError::Client`].
+    pub async fn abort_rollout_if(&self, id: Option<u64>) -> Result<Option<Rollout>, ConfigError> {
+        while let (Some(rollout), Some(revision)) = self.current_rollout().await?
             && rollout.is_running()
+            && id.is_none_or(|id| id == rollout.id)
         {
-            let aborted = rollout.rolled_back("aborted by an operator".to_owned());
+            let aborted = rollout.rolled_back(ABORTED.to_owned());
             if self
                 .try_commit(self.replace_record(Some(revision), &aborted))
                 .await?
@@ -117,7 +163,7 @@ impl Config {
 
     /// Checks permissions, sizes and schemas, which do not apply to staged keys, before any instance gets the
     /// values. It sends the real writes under a condition that cannot hold.
-    async fn validate_changes(&self, plan: &Plan) -> Result<(), ConfigError> {
+    pub(super) async fn validate_changes(&self, plan: &Plan) -> Result<(), ConfigError> {
         let txn = self
             .plan_transaction(plan)
             .compare(self.prefix.rollout_key(), Expect::Absent)
@@ -130,22 +176,15 @@ impl Config {
     }
 
     fn staged_keys(&self, id: u64, plan: &Plan, author: &str) -> Vec<Operation> {
-        let dir = self.prefix.staged_prefix(id);
-        let changes = plan.changes.iter().map(|(key, change)| {
-            let kind = if change.after().is_some() {
-                STAGED_PUT
-            } else {
-                STAGED_DELETE
-            };
-            Operation::put(
-                [dir.as_bytes(), kind, key].concat(),
-                change.after().cloned().unwrap_or_default(),
-            )
-        });
+        let changes = plan
+            .changes
+            .iter()
+            .map(|(key, change)| self.stage(id, key, change.after()));
         let staged = StagedPlan {
             author: author.to_owned(),
             keep_steps: self.keep_steps,
             changes: plan.changes.len(),
+            existing: Some(plan.changes.values().filter_map(Change::before).count()),
             unchanged: plan.unchanged.iter().map(|key| escape(key)).collect(),
             document: String::from_utf8_lossy(&plan.document).into_owned(),
         };
@@ -160,64 +199,151 @@ impl Config {
         format!("{}{STAGED_PLAN}{chunk:04}", self.prefix.staged_prefix(id))
     }
 
-    /// Applies the changes that were staged at `staged_at` as a step, together with the completed record.
+    /// The write that stages a new value or a removal.
+    pub(super) fn stage(&self, id: u64, name: &[u8], value: Option<&Bytes>) -> Operation {
+        let kind = value.map_or(STAGED_DELETE, |_| STAGED_PUT);
+        Operation::put(
+            [self.prefix.staged_prefix(id).as_bytes(), kind, name].concat(),
+            value.cloned().unwrap_or_default(),
+        )
+    }
+
+    /// Occupies the space that a rollback needs, so that a full quota cannot prevent one. It is blank, because
+    /// readers append it to the plan's JSON.
+    pub(super) fn reservation(&self, rollout: &Rollout) -> Operation {
+        Operation::put(
+            self.reservation_key(rollout.id),
+            " ".repeat(2 * (rollout.encode().len() + REASON_MAX_BYTES)),
+        )
+    }
+
+    fn reservation_key(&self, id: u64) -> String {
+        format!("{}{STAGED_PLAN}reserved", self.prefix.staged_prefix(id))
+    }
+
+    /// Reads the staged keys, and checks that they are exactly what one user wrote.
     #[boxed_future]
-    pub(super) async fn commit_rollout(
-        &self,
-        completed: &Rollout,
-        revision: Revision,
-        staged_at: Revision,
-    ) -> Result<(), ConfigError> {
-        let corrupt = || self.corrupt(completed.step);
-        let dir = self.prefix.staged_prefix(completed.id).into();
-        let (mut bundle, mut removed, mut staged) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
+    pub(super) async fn read_staged(&self, id: u64) -> Result<Staged, ConfigError> {
+        let changed = || conflict("the staged values".to_owned());
+        let found = self
+            .client
+            .history_with_authors(self.plan_key(id, 0), 1, linearizable())
+            .await?;
+        let revision = found
+            .history
+            .entries
+            .first()
+            .ok_or_else(changed)?
+            .entry
+            .revision;
+        let dir = self.prefix.staged_prefix(id).into();
+        let (mut values, mut plan) = (StagedValues::new(), Vec::new());
         for entry in self
             .read_dir(dir, "staged keys", TXN_OPERATIONS_MAX, MESSAGE_MAX_BYTES)
             .await?
         {
-            // Commit only what the rollout's author wrote.
-            if entry.revision != staged_at {
-                return Err(conflict("the staged values".to_owned()));
+            if entry.revision != revision {
+                return Err(changed());
             } else if let Some(key) = entry.key.strip_prefix(STAGED_PUT) {
-                bundle.insert(Bytes::copy_from_slice(key), entry.value);
+                values.insert(Bytes::copy_from_slice(key), Some(entry.value));
             } else if let Some(key) = entry.key.strip_prefix(STAGED_DELETE) {
-                removed.insert(Bytes::copy_from_slice(key));
+                values.insert(Bytes::copy_from_slice(key), None);
             } else {
-                staged.extend_from_slice(&entry.value);
+                plan.extend_from_slice(&entry.value);
             }
         }
-        let staged: StagedPlan = serde_json::from_slice(&staged).map_err(|_| corrupt())?;
-        if bundle.len() + removed.len() != staged.changes {
-            return Err(conflict("the staged values".to_owned()));
-        }
+        let plan = serde_json::from_slice::<StagedPlan>(&plan).ok();
+        let plan = plan
+            .filter(|plan| plan.changes == values.len())
+            .ok_or_else(changed)?;
+        Ok(Staged {
+            values,
+            revision,
+            user: found.authors.into_iter().next().flatten(),
+            plan,
+        })
+    }
+
+    /// The plan that a running rollout of this prefix would apply, and its author as the cluster recorded it.
+    ///
+    /// # Errors
+    ///
+    /// [`ConfigError::Moved`] if it has ended or can no longer complete; see [`ConfigError`].
+    pub async fn staged_plan(&self, rollout: &Rollout) -> Result<(Plan, String), ConfigError> {
+        let staged = self.read_staged(rollout.id).await?;
+        let plan = self.plan_of(&staged, rollout.step).await?;
+        Ok((
+            plan.with_secrets(self.client.secrets().await?),
+            staged.author().to_owned(),
+        ))
+    }
+
+    /// Plans the final step, unless a key of the bundle has been written since it was staged.
+    #[boxed_future]
+    pub(super) async fn plan_of(&self, staged: &Staged, step: u64) -> Result<Plan, ConfigError> {
         let state = self.read().await?;
-        if state.last_step().map_or(0, |step| step.number) + 1 != completed.step {
+        if state.last_step().map_or(0, |step| step.number) + 1 != step {
             return Err(conflict("the last step".to_owned()));
         }
-        let key_conflict =
-            |key: &Bytes| conflict(String::from_utf8_lossy(&self.prefix.key(key)).into_owned());
-        for key in &staged.unchanged {
-            let key = unescape(key).ok_or_else(corrupt)?;
-            let stored = state.entries.get(&key).ok_or_else(|| key_conflict(&key))?;
+        let (mut bundle, mut removed) = (BTreeMap::new(), BTreeSet::new());
+        for (key, value) in staged.values.clone() {
+            match value {
+                Some(value) => drop(bundle.insert(key, value)),
+                None => drop(removed.insert(key)),
+            }
+        }
+        for key in &staged.plan.unchanged {
+            let key = unescape(key).ok_or_else(|| self.corrupt(step))?;
+            let stored = state
+                .entries
+                .get(&key)
+                .ok_or_else(|| self.key_conflict(&key))?;
             bundle.insert(key, stored.value.clone());
         }
         if let Some(key) = bundle
             .keys()
             .chain(&removed)
-            .find(|key| state.revision_of(key) > Some(staged_at))
+            .find(|key| state.revision_of(key) > Some(staged.revision))
         {
-            return Err(key_conflict(key));
+            return Err(self.key_conflict(key));
         }
-        let plan = Plan::new(state, bundle, &ExtraKeys::Remove(&removed))?
-            .with_document(staged.document.into());
-        let config = self.clone().keep_history(staged.keep_steps);
+        let existing = staged
+            .values
+            .keys()
+            .filter_map(|key| state.revision_of(key))
+            .count();
+        if staged
+            .plan
+            .existing
+            .is_some_and(|before| before != existing)
+        {
+            return Err(conflict("a key of the bundle was deleted".to_owned()));
+        }
+        Ok(Plan::new(state, bundle, &ExtraKeys::Remove(&removed))?
+            .with_document(staged.plan.document.clone().into()))
+    }
+
+    pub(super) fn key_conflict(&self, name: &[u8]) -> ConfigError {
+        conflict(String::from_utf8_lossy(&self.prefix.key(name)).into_owned())
+    }
+
+    /// Applies the staged changes as a step, together with the completed record.
+    #[boxed_future]
+    pub(super) async fn commit_rollout(
+        &self,
+        completed: &Rollout,
+        revision: Revision,
+        staged: &Staged,
+    ) -> Result<(), ConfigError> {
+        let plan = self.plan_of(staged, completed.step).await?;
+        let config = self.clone().keep_history(staged.plan.keep_steps);
         let record = self.replace_record(Some(revision), completed);
         config
             .step(
                 &plan,
                 StepKind::Apply,
                 None,
-                &staged.author,
+                &staged.plan.author,
                 &completed.message,
                 record,
             )
@@ -225,15 +351,27 @@ impl Config {
             .map(drop)
     }
 
-    /// A transaction that writes the record if it still has `revision`.
+    /// A transaction that writes the record if it still has `revision`, and adds a failure to the history.
     pub(super) fn replace_record(&self, revision: Option<Revision>, rollout: &Rollout) -> Txn {
         let key = self.prefix.rollout_key();
-        Txn::default()
+        let mut txn = Txn::default()
             .compare(
                 key.clone(),
                 revision.map_or(Expect::Absent, Expect::Revision),
             )
-            .then(Operation::put(key, rollout.encode()))
+            .then(Operation::put(key, rollout.encode()));
+        if !rollout.is_running() {
+            txn = txn.then(Operation::delete(self.reservation_key(rollout.id)));
+        }
+        if rollout.state == RolloutState::RolledBack && rollout.source.is_none() {
+            let key = format!(
+                "{}{}",
+                self.prefix.failed_prefix(),
+                rollout.id % FAILURES_KEPT
+            );
+            txn = txn.then(Operation::put(key, rollout.encode()));
+        }
+        txn
     }
 
     /// Runs a transaction, and returns whether its conditions held.

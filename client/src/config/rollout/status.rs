@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use quorate_types::{Revision, boxed_future};
+use quorate_types::limits::MESSAGE_MAX_BYTES;
+use quorate_types::{Reason, Revision, boxed_future};
 use serde_json::{Value, json};
 
-use super::Rollout;
+use super::{Rollout, RolloutState};
 use crate::config::layout::{content_hash, hash_from_name};
 use crate::config::store::linearizable;
 use crate::config::{Config, ConfigError, InstanceReport};
@@ -15,7 +16,7 @@ use crate::options::ScanOptions;
 use crate::response::Entry;
 
 /// Limits on a prefix's instances. The names of all of them fit into one value.
-const INSTANCES_MAX: usize = 5000;
+pub(super) const INSTANCES_MAX: usize = 5000;
 const INSTANCE_NAME_MAX_BYTES: usize = 100;
 const REPORT_MAX_BYTES: usize = 4 << 10;
 
@@ -96,6 +97,7 @@ impl Rollout {
             "id": self.id, "state": self.state, "running": self.is_running(), "summary": self.to_string(),
             "stages": stages, "stage": self.stage, "selected": self.selected, "bake_ms": self.bake_ms,
             "step": self.step, "message": self.message, "reason": self.reason,
+            "author": self.author, "time_ms": self.time_ms, "source": self.source,
         })
     }
 }
@@ -122,11 +124,13 @@ impl Config {
             drift.extend(applied.into_keys().map(|key| (key, Drift::Removed)));
         }
         let step = state.last_step().map_or(0, |step| step.number);
+        let mut instances = self.instances().await?;
+        instances.retain(|_, report| !report.stopped);
         Ok(ConfigStatus {
             step,
             drift,
             rollout,
-            instances: self.instances().await?,
+            instances,
         })
     }
 
@@ -136,10 +140,51 @@ impl Config {
     ///
     /// [`ConfigError::Client`].
     pub async fn rollout(&self) -> Result<Option<Rollout>, ConfigError> {
-        Ok(self
-            .stored_rollout()
-            .await?
-            .and_then(|(rollout, _)| rollout))
+        Ok(self.current_rollout().await?.0)
+    }
+
+    /// Lists the retained rollouts that were rolled back, newest first.
+    ///
+    /// # Errors
+    ///
+    /// See [`ConfigError`].
+    pub async fn failed_rollouts(&self) -> Result<Vec<Rollout>, ConfigError> {
+        let dir = self.prefix.failed_prefix().into();
+        let entries = self
+            .read_dir(dir, "failed rollouts", usize::MAX, MESSAGE_MAX_BYTES)
+            .await?;
+        let mut all: Vec<Rollout> = entries
+            .iter()
+            .filter_map(|it| serde_json::from_slice(&it.value).ok())
+            .collect();
+        all.sort_by_key(|rollout| std::cmp::Reverse(rollout.id));
+        Ok(all)
+    }
+
+    /// Reads the record and its revision. A mirror whose source has ended is returned as ended too.
+    #[boxed_future]
+    pub(super) async fn current_rollout(
+        &self,
+    ) -> Result<(Option<Rollout>, Option<Revision>), ConfigError> {
+        let (rollout, revision) = self.stored_rollout().await?.unzip();
+        let Some(rollout) = rollout.flatten() else {
+            return Ok((None, revision));
+        };
+        let Some(source) = rollout.source.as_ref().filter(|_| rollout.is_running()) else {
+            return Ok((Some(rollout), revision));
+        };
+        let stored = match self.client.config(&source.prefix)?.stored_rollout().await {
+            Err(error) if is_denied(&error) => return Ok((Some(rollout), revision)),
+            stored => stored?.and_then(|(stored, _)| stored),
+        };
+        let current = match stored {
+            Some(it) if it.id == source.id && it.is_running() => rollout,
+            Some(it) if it.state == RolloutState::Completed || it.step > rollout.step => {
+                rollout.completed()
+            }
+            _ => rollout.rolled_back("see the history of that prefix".to_owned()),
+        };
+        Ok((Some(current), revision))
     }
 
     /// Reads the rollout's record, which is `None` if it cannot be decoded, and its revision.
@@ -163,13 +208,14 @@ impl Config {
             .read_dir(
                 dir,
                 "instances",
-                INSTANCES_MAX,
+                // Stopped instances and restart locks have keys too.
+                4 * INSTANCES_MAX,
                 INSTANCES_MAX * REPORT_MAX_BYTES,
             )
             .await?;
-        let entries = entries
-            .into_iter()
-            .filter(|entry| entry.key.len() <= INSTANCE_NAME_MAX_BYTES);
+        let entries = entries.into_iter().filter(|entry| {
+            entry.key.len() <= INSTANCE_NAME_MAX_BYTES && !entry.key.contains(&b'/')
+        });
         let instances = entries.map(|entry| {
             let value = Some(&entry.value).filter(|value| value.len() <= REPORT_MAX_BYTES);
             let report = value.and_then(|value| serde_json::from_slice(value).ok());
@@ -210,4 +256,8 @@ impl Config {
         }
         Ok(entries)
     }
+}
+
+pub(super) fn is_denied(error: &ConfigError) -> bool {
+    matches!(error, ConfigError::Client(error) if error.reason() == Some(Reason::PermissionDenied))
 }

@@ -2,14 +2,14 @@
 
 import { chooser, readable } from "./keys.js";
 import { action, fetchDataOrError, bytes, command, counted, el, show, table, text, time, errorMessage } from "./page.js";
-import { rolloutStatus } from "./rollout.js";
+import { failedRollouts, rolloutStatus } from "./rollout.js";
 
 /** The refresh interval, in milliseconds. */
 const REFRESH_MS = 10000;
 const ROLLOUT_REFRESH_MS = 2000;
 const SIGNS = { same: " ", gone: "−", new: "+" };
 
-/** `#/config/KEYSPACE/PREFIX/STEP/back`. */
+/** `#/config/KEYSPACE/PREFIX/STEP/back`; `secrets` instead of `back` rolls secrets back too. */
 export async function configuration([keyspace = "", prefix, step = "", back = ""], signal) {
   const { here, head } = await chooser("config", "Configuration", keyspace, prefix ?? "", signal);
   if (!here) return REFRESH_MS;
@@ -23,10 +23,11 @@ export async function configuration([keyspace = "", prefix, step = "", back = ""
     name: readable(prefix) || "all keys",
   };
   const found = await fetchDataOrError("steps", `${target.query}&step=${step}&back=${back}`, signal);
-  const status = found.status && rolloutStatus(here, readable(prefix), found.status);
+  const status = found.status && rolloutStatus(here, readable(prefix), found.status, found.staged && staged(found.staged));
+  const failed = found.failed?.length > 0 && failedRollouts(found.failed);
   if (found.error) show(head, errorMessage(found.error));
-  else if (found.steps.length === 0) show(head, status, emptyState());
-  else show(head, step === "" && status, found.back ? rollbackPreview(target, found) : changed(target, found), steps(target, found));
+  else if (found.steps.length === 0) show(head, status, emptyState(), failed);
+  else show(head, step === "" && status, found.back ? rollbackPreview(target, found, back) : changed(target, found), steps(target, found), failed);
   return found.status?.rollout?.running ? ROLLOUT_REFRESH_MS : REFRESH_MS;
 }
 
@@ -47,11 +48,19 @@ function changed(target, { step, steps: all, changes }) {
     el("p", { class: "more" }, el("a", { href: `${target.link}/${step}/back` }, `Preview rollback to step ${step} …`)));
 }
 
-function rollbackPreview(target, { step, back, changes }) {
+function staged({ author, changes, keys }) {
+  return el("section", {}, el("h2", {}, "Staged changes"), el("p", { class: "delivered" }, `By ${author}.`), differences(changes, keys));
+}
+
+function rollbackPreview(target, { step, back, changes, status }, scope) {
+  const isBlocked = Boolean(status.rollout?.running);
   return el("section", {}, el("h2", {}, `Changes from rolling back to step ${step}`),
     differences(changes, back.keys),
-    back.keys > 0 && el("p", { class: "more" }, action("Roll back", `Roll ${target.name} back to step ${step}? It changes ${counted(back.keys, "key")} at once.`,
-      `roll-back?${target.query}&step=${step}&seen=${back.seen}&message=from%20the%20console`, target.link)));
+    back.withheld.length > 0 && el("p", { class: "delivered" }, "These secrets keep their current values:", back.withheld.map((key) => [" ", text(key)]), ". ",
+      el("a", { href: `${target.link}/${step}/secrets` }, "Restore them too …")),
+    isBlocked && el("p", { class: "delivered" }, el("a", { href: target.link }, `Rollout ${status.rollout.id}`), " is running. Wait for it, or abort it."),
+    !isBlocked && back.keys > 0 && el("p", { class: "more" }, action("Roll back", `Roll ${target.name} back to step ${step}? It changes ${counted(back.keys, "key")} at once.`,
+      `roll-back?${target.query}&step=${step}&back=${encodeURIComponent(scope)}&seen=${back.seen}&message=from%20the%20console`, target.link)));
 }
 
 function differences(changes, count) {

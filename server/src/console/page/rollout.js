@@ -1,19 +1,34 @@
 // The status on a prefix's configuration page: its latest rollout, its instances and its drift.
 
-import { command, counted, el, errorMessage, quoted, span, table } from "./page.js";
+import { action, command, counted, el, errorMessage, quoted, span, table, time } from "./page.js";
 
 /** Maximum number of instances, and of drifted keys, that are listed. */
 const ROWS_MAX = 100;
 
 /** Renders the status of `prefix`, in the form that `quorate config status --output json` prints. */
-export function rolloutStatus(keyspace, prefix, status) {
+export function rolloutStatus(keyspace, prefix, status, stagedChanges) {
   if (status.error) return errorMessage(status.error);
-  const abort = `quorate config abort --keyspace=${quoted(keyspace)} -- ${quoted(prefix)}`;
+  const abort = (id) => [
+    el("p", {}, action("Abort", `Abort rollout ${id}? Updated instances return to the applied version.`,
+      `abort?keyspace=${encodeURIComponent(keyspace)}&prefix=${encodeURIComponent(prefix)}&id=${id}`)),
+    command(`quorate config abort --keyspace=${quoted(keyspace)} -- ${quoted(prefix)}`),
+  ];
   return [
     status.rollout && progress(status.rollout, abort),
+    stagedChanges,
     status.instances.length > 0 && instances(status.instances),
     status.drift.length > 0 && drift(status),
   ];
+}
+
+/** Renders the rollouts that were rolled back. */
+export function failedRollouts(all) {
+  const row = (rollout) => el("tr", {},
+    el("th", { scope: "row" }, rollout.id),
+    el("td", { class: "when" }, time(rollout.time_ms * 1000)),
+    el("td", {}, rollout.author),
+    el("td", {}, rollout.message, el("small", {}, rollout.summary)));
+  return el("section", {}, el("h2", {}, "Failed rollouts"), truncatedTable("Failed rollouts", ["Rollout", "Time", "Author", "Outcome"], all, row));
 }
 
 function progress(rollout, abort) {
@@ -22,7 +37,7 @@ function progress(rollout, abort) {
       el("p", {}, el("strong", {}, rollout.summary[0].toUpperCase() + rollout.summary.slice(1))),
       rollout.message && el("p", {}, rollout.message),
       el("p", { class: "quiet" }, `Stages: ${rollout.stages.join(" → ")}. Bake time: ${span(rollout.bake_ms / 1000)}.`),
-      rollout.running && command(abort))));
+      rollout.running && abort(rollout.id))));
 }
 
 function instances(all) {
