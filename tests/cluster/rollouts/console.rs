@@ -18,7 +18,7 @@ async fn console_shows_rollout_instances_and_drift() {
         &cluster,
         0,
         "version: bad",
-        &format!("--stages 1,100% --bake 1h --detach -m {MARKUP}"),
+        &format!("--stages 1,100% --bake 1h --detach --author ann -m {MARKUP}"),
     )
     .await;
     let mut browser = Browser::start(&chromium());
@@ -32,6 +32,9 @@ async fn console_shows_rollout_instances_and_drift() {
         "2 on step 1",
         "Drift from step 1",
         "config abort",
+        "Staged changes",
+        "+ bad",
+        "By ann.",
     ] {
         browser.wait_for_text(text);
     }
@@ -53,6 +56,27 @@ async fn console_shows_rollout_instances_and_drift() {
         browser.wait_for_text(text);
     }
     browser.screenshot("rollout-rolled-back");
+    browser.wait_for_text("Failed rollouts");
+    apply(&cluster, 0, "version: new", "--stages 1 --bake 1h --detach").await;
+    browser.wait_for_text("+ new");
+    let api = crate::http_api::Api::of(&mut cluster, 1);
+    for (action, words) in [
+        ("roll-back?prefix=app&step=1", "Rollout 2 is running"),
+        ("abort?prefix=app&id=1", "The rollout"),
+    ] {
+        let refused = api
+            .send(
+                &format!("POST /console/data/do/{action}"),
+                &["quorate-console: 1"],
+                b"",
+            )
+            .await
+            .text();
+        assert!(refused.contains(words), "{refused}");
+    }
+    browser.press("Abort");
+    browser.press("Abort");
+    browser.wait_for_text("aborted by an operator");
     assert_eq!(
         browser.evaluate("document.querySelectorAll('main img').length"),
         0

@@ -207,8 +207,8 @@ async fn rollout_commits_with_the_permissions_of_its_author() {
     }
     assert!(admin("config history app").await.contains("bob"));
     admin("role revoke deploy --prefix app/ write").await;
-    write("continue", "");
     wait_for("PERMISSION_DENIED").await;
+    write("continue", "");
     assert_eq!(admin("get app/version").await, "good");
     dev.stop().await;
 }

@@ -3,6 +3,7 @@
 mod console;
 mod faults;
 mod lifecycle;
+mod scope;
 
 use std::path::PathBuf;
 use std::process::Stdio;

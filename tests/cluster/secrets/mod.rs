@@ -1,5 +1,8 @@
 //! Secrets on real nodes: no file contains one, and they survive restores, links, rotation and a missing key.
 
+mod files;
+mod keys;
+
 use std::path::Path;
 use std::time::Duration;
 
@@ -108,7 +111,7 @@ async fn a_secret_is_in_no_data_directory_backup_or_log() {
     run_doc_page(
         &mut cluster,
         "reader",
-        include_str!("../../docs/guide/secrets.md"),
+        include_str!("../../../docs/guide/secrets.md"),
     )
     .await;
     let (client, dir) = (cluster.client(), cluster.dir().display().to_string());
@@ -195,7 +198,7 @@ async fn a_secret_is_in_no_data_directory_backup_or_log() {
         .unwrap();
     for line in [
         &*format!("config diff app {dir}/reader/app.yaml --output json"),
-        "config rollback app 1 --dry-run",
+        "config rollback app 1 --secrets --dry-run",
         "config show app --step 1 --layers db",
         "history app/db/password",
     ] {
@@ -216,7 +219,7 @@ async fn a_secret_is_in_no_data_directory_backup_or_log() {
         "keys?prefix=",
         "key?key=vault/a",
         "steps?prefix=app",
-        "steps?prefix=app&back=1",
+        "steps?prefix=app&back=secrets",
     ] {
         for (query, is_shown) in [("", false), ("&reveal=reveal", true)] {
             let text = api
@@ -312,7 +315,9 @@ async fn rotation_and_a_missing_key_lose_nothing() {
             .expires_at
             .is_some()
     );
-    cluster.expect_line(0, "config rollback app").await;
+    cluster
+        .expect_line(0, "config rollback app --secrets")
+        .await;
     assert_eq!(files_with(cluster.dir(), SECRET), "");
 
     cluster.expect_line(0, "config secret unmark app/s/").await;
