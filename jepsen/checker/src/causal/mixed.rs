@@ -199,7 +199,7 @@ impl Key {
                 if let Some(value) = value {
                     self.contexts.insert(value, replaces.clone());
                 }
-                self.copy.replaceable.extend(&replaces);
+
                 self.copy.eventual.push((value, replaces));
                 let number = self.copy.eventual.len() as u32 - 1;
                 (Action::Absorb(number), NEVER_RETURNED)
@@ -228,6 +228,7 @@ impl Key {
             }
             *replaces = reached.into_iter().collect();
             replaces.sort_unstable();
+            self.copy.replaceable.extend(replaces.iter());
         }
     }
 

@@ -209,7 +209,7 @@ impl Key {
 
     /// Checks that a final read has every acknowledged, unreplaced value, and no replaced value.
     fn check_final_read(&self, end: &[u32], location: Location, report: &mut Report) {
-        let mut maybe_replaced: FastMap<u32, Location> = FastMap::default();
+        let mut maybe_replaced: FastSet<u32> = FastSet::default();
         let mut surely_replaced: FastMap<u32, Location> = FastMap::default();
         for write in self
             .writes
@@ -217,13 +217,17 @@ impl Key {
             .filter(|write| write.outcome != Outcome::Fail)
         {
             let seen = write.value.is_some_and(|value| end.contains(&value));
-            for before in &write.replaces {
-                for value in self.replaced(*before).into_iter().chain([*before]) {
-                    maybe_replaced.insert(value, write.location);
-                    if write.outcome == Outcome::Ok || seen {
-                        surely_replaced.insert(value, write.location);
-                    }
-                }
+            let direct = write.replaces.iter();
+            let replaced: Vec<u32> = direct
+                .flat_map(|before| self.replaced(*before).into_iter().chain([*before]))
+                .collect();
+            if write.outcome == Outcome::Ok || seen {
+                surely_replaced.extend(replaced.iter().map(|value| (*value, write.location)));
+                maybe_replaced.extend(replaced);
+            } else if write.value.is_none() && !replaced.iter().any(|value| end.contains(value)) {
+                // Only a delete can take effect without a trace. A write that was replaced in turn is covered by the
+                // context of its successor.
+                maybe_replaced.extend(replaced);
             }
         }
         for write in self
@@ -233,7 +237,7 @@ impl Key {
         {
             let lost = write
                 .value
-                .filter(|value| !end.contains(value) && !maybe_replaced.contains_key(value));
+                .filter(|value| !end.contains(value) && !maybe_replaced.contains(value));
             if let Some(value) = lost {
                 let value = self.values.value(value);
                 let summary = format!(

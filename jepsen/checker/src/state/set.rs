@@ -94,7 +94,7 @@ impl Checker for Set {
                 }
                 let value = self.elements.value(add.element);
                 let summary = format!(
-                    "{value} was added ({}) but is missing from the final read ({})",
+                    "element {value} was added ({}) but is missing from the final read ({})",
                     add.location, read.location
                 );
                 report.invalid(Finding::new("lost", summary));
@@ -116,12 +116,12 @@ impl Checker for Set {
             let value = self.elements.value(element as u32);
             let summary = match origins[element] {
                 Origin::Added => continue,
-                Origin::None => format!("{value} is present but was never added"),
+                Origin::None => format!("element {value} is present but was never added"),
                 Origin::Failed(location) => {
-                    format!("{value} is present, but its add failed ({location})")
+                    format!("element {value} is present, but its add failed ({location})")
                 }
                 Origin::Late(location) => {
-                    format!("{value} was read before its add was invoked ({location})")
+                    format!("element {value} was read before its add was invoked ({location})")
                 }
             };
             report.invalid(Finding::new("unexpected", summary));

@@ -129,7 +129,7 @@ impl SetFull {
                 (None, true) => "its add failed",
                 (None, false) => "it was never added",
             };
-            let summary = format!("{value} was read ({}), but {reason}", read.location);
+            let summary = format!("element {value} was read ({}), but {reason}", read.location);
             report.invalid(
                 Finding::new("unexpected", summary)
                     .citing(history.location.into_iter().chain([read.location])),
@@ -164,7 +164,7 @@ impl SetFull {
                 .chain([read.location]);
             let Some(after) = after else {
                 let summary = format!(
-                    "{value}, added{location}, is missing from the last read that should contain it \
+                    "element {value}, added{location}, is missing from the last read that should contain it \
                      ({})",
                     read.location
                 );
@@ -172,7 +172,7 @@ impl SetFull {
                 return ElementStatus::Lost;
             };
             let summary = format!(
-                "{value}, added{location}, is missing from a read ({}) but present in a later one \
+                "element {value}, added{location}, is missing from a read ({}) but present in a later one \
                  ({})",
                 read.location, after.location
             );

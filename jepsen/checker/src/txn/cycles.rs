@@ -2,7 +2,7 @@
 //!
 //! Strongly connected components show in linear time *whether* there are cycles. A breadth-first search
 //! from an edge of each wanted kind then finds a short one. The search is bounded, so it may miss a
-//! rarer kind in a huge component; the result is then marked partial. The search for a cycle without
+//! rarer kind in a huge component; the verdict does not rely on it. The search for a cycle without
 //! two adjacent read-write edges, which decides snapshot isolation, is bounded too. (Adya, "Weak
 //! Consistency", 1999; Cerone and Gotsman, "Analysing Snapshot Isolation", 2018; Kingsbury and Alvaro,
 //! "Elle", 2020.)
@@ -29,8 +29,6 @@ pub type Cycle = Vec<(u32, EdgeKind)>;
 pub struct Cycles {
     /// A few cycles of each kind, with their anomaly names.
     pub found: Vec<(String, Cycle)>,
-    /// The search was cut short, so there may be kinds that are not in `found`.
-    pub partial: bool,
 }
 
 /// The anomaly name of a cycle, determined by its edges.
@@ -127,7 +125,7 @@ pub fn cycles(
             searched = searched.and_then(|()| search.search_all(&cyclic_nodes, budget));
         }
     }
-    cycles.partial |= searched.is_err();
+
     if cycles.found.is_empty()
         && let Some(scc) = sccs.first()
     {
@@ -210,7 +208,6 @@ impl Search<'_> {
                     continue;
                 }
                 if starts >= STARTS_MAX || visits >= VISITS_MAX {
-                    self.cycles.partial = true;
                     return Ok(false);
                 }
                 starts += 1;

@@ -27,19 +27,27 @@ const fn model(
 const MODELS: [Consistency; 17] = [
     model("read-uncommitted", Assumption::Values, &[]),
     model("read-committed", Assumption::Values, &["read-uncommitted"]),
-    model("read-atomic", Assumption::Values, &[]),
+    model(
+        "read-atomic",
+        Assumption::Values,
+        &["monotonic-atomic-view"],
+    ),
     model(
         "monotonic-atomic-view",
         Assumption::Values,
         &["read-committed"],
     ),
     model("cursor-stability", Assumption::Values, &["read-committed"]),
-    model("consistent-view", Assumption::Values, &["cursor-stability"]),
+    model(
+        "consistent-view",
+        Assumption::Values,
+        &["cursor-stability", "read-atomic"],
+    ),
     model("repeatable-read", Assumption::Values, &["cursor-stability"]),
     model(
         "snapshot-isolation",
         Assumption::Values,
-        &["consistent-view", "monotonic-atomic-view", "read-atomic"],
+        &["consistent-view"],
     ),
     model(
         "serializable",
@@ -101,23 +109,22 @@ const ALIASES: [(&str, &str); 5] = [
 ];
 
 /// The weakest models that an anomaly rules out.
-const RULED_OUT: [(&str, &[&str]); 27] = [
+const RULED_OUT: [(&str, &[&str]); 25] = [
     ("G0", &["read-uncommitted"]),
     ("duplicate-elements", &["read-uncommitted"]),
     ("cyclic-versions", &["read-uncommitted"]),
-    ("garbage-read", &["read-uncommitted", "read-atomic"]),
+    ("garbage-read", &["read-uncommitted"]),
     ("incompatible-order", &["read-committed"]),
     ("dirty-update", &["read-committed"]),
-    ("G1a", &["read-committed", "read-atomic"]),
+    ("G1a", &["read-committed"]),
     ("G1b", &["read-committed"]),
     ("G1c", &["read-committed"]),
-    ("internal", &["read-atomic"]),
-    ("future-read", &["read-atomic"]),
+    ("internal", &["read-atomic", "repeatable-read"]),
+    ("future-read", &["read-uncommitted"]),
     ("lost-update", &["cursor-stability"]),
     ("G-single", &["consistent-view", "repeatable-read"]),
     ("G-nonadjacent", &["snapshot-isolation", "repeatable-read"]),
     ("G2-item", &["repeatable-read"]),
-    ("no-serial-order", &["serializable"]),
     ("G0-process", &["strong-session-read-uncommitted"]),
     ("G1c-process", &["strong-session-read-committed"]),
     ("G-single-process", &["strong-session-snapshot-isolation"]),
@@ -126,7 +133,6 @@ const RULED_OUT: [(&str, &[&str]); 27] = [
         &["strong-session-snapshot-isolation"],
     ),
     ("G2-item-process", &["strong-session-serializable"]),
-    ("no-serial-order-process", &["strong-session-serializable"]),
     ("G0-realtime", &["strong-read-uncommitted"]),
     ("G1c-realtime", &["strong-read-committed"]),
     ("G-single-realtime", &["strong-snapshot-isolation"]),
@@ -135,13 +141,12 @@ const RULED_OUT: [(&str, &[&str]); 27] = [
 ];
 
 /// More anomalies that depend on process or real-time order, with the models that they rule out.
-const RULED_OUT_BY_ORDER: [(&str, &[&str]); 3] = [
+const RULED_OUT_BY_ORDER: [(&str, &[&str]); 2] = [
     (
         "cyclic-versions-process",
         &["strong-session-read-uncommitted"],
     ),
     ("cyclic-versions-realtime", &["strong-read-uncommitted"]),
-    ("no-serial-order-realtime", &[STRICT]),
 ];
 
 fn find(name: &str) -> Option<&'static Consistency> {
@@ -168,6 +173,11 @@ pub fn parse(name: &str) -> Result<&'static str, String> {
 /// The order that a model guarantees between transactions that have no data dependency.
 pub fn assumption(model: &str) -> Assumption {
     find(model).map_or(Assumption::Realtime, |model| model.assumption)
+}
+
+/// Whether a read may return writes that never commit.
+pub fn allows_dirty_reads(model: &str) -> bool {
+    !implies(model, "read-committed")
 }
 
 /// Whether `strong` implies `weak`.

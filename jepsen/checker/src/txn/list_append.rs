@@ -1,15 +1,14 @@
 //! Checks transactions that read and append to per-key lists.
 //!
 //! Every committed append that was read has a position in its key's version order. Appends that were
-//! never read follow all that were. The dependency graph is therefore complete: if it has no cycle, a
-//! serial order exists.
+//! never read follow all that were.
 
 use super::cycles::{Cycles, cycles};
 use super::graph::{Dependency, EdgeKind, Edges};
 use super::lattice;
 use super::list_versions::{Append, Appends, NONE, Versions};
 use super::store::{StepAction, Store, UNREAD};
-use super::verdict::{self, StepSyntax};
+use super::verdict::{Claim, StepSyntax};
 use crate::budget::{Budget, LimitExceeded};
 use crate::checker::{Checker, ModelMismatch};
 use crate::hash::FastMap;
@@ -47,7 +46,12 @@ impl ListAppend {
         report: &mut Report,
         budget: &mut Budget<'_>,
     ) -> Result<Cycles, LimitExceeded> {
-        let mut versions = Versions::infer(&self.store, &mut self.appends, report);
+        let mut versions = Versions::infer(
+            &self.store,
+            &mut self.appends,
+            lattice::allows_dirty_reads(self.consistency),
+            report,
+        );
         budget.check_deadline()?;
         let mut reads = Reads::default();
         let mut edges = Edges::new(self.store.rows.len() as u32);
@@ -154,17 +158,14 @@ impl Checker for ListAppend {
 
     fn check(mut self: Box<Self>, budget: &mut Budget<'_>) -> Report {
         let mut report = Report::valid(self.store.rows.len() as u64);
-        match self.run(&mut report, budget) {
-            Ok(cycles) => {
-                verdict::report_cycles(&cycles, &self.store, &STEP_SYNTAX, &mut report);
-                verdict::decide(&mut report, self.consistency, cycles.partial);
-            }
-            Err(spent) => {
-                verdict::decide(&mut report, self.consistency, false);
-                report.unknown(spent);
-            }
-        }
-        report
+        let cycles = self.run(&mut report, budget);
+        let claim = Claim {
+            store: &self.store,
+            syntax: &STEP_SYNTAX,
+            consistency: self.consistency,
+            closed: self.closed,
+        };
+        claim.decide(report, cycles, budget)
     }
 }
 
@@ -260,19 +261,13 @@ impl TransactionPass<'_> {
         if !is_consistent {
             self.report_internal(number, view, list);
         }
-        if is_consistent && view.read.is_some() {
+        if !is_consistent || view.read.is_some() {
             return;
         }
-        let own = if is_consistent {
-            view.appended.len() as u32
-        } else {
-            0
-        };
-        if is_consistent {
-            // Track the transaction's own appends from this read onward.
-            view.read = Some((begin, length));
-            view.appended.clear();
-        }
+        let own = view.appended.len() as u32;
+        // Track the transaction's own appends from this read onward.
+        view.read = Some((begin, length));
+        view.appended.clear();
         let order = self.versions.order(self.store, view.key);
         if !order.starts_with(list) {
             self.report_incompatible(number, view.key, list);

@@ -43,16 +43,24 @@ pub(super) struct Versions {
     pub(super) observed: Vec<bool>,
     /// The number of elements that were read but never appended.
     pub(super) garbage: u64,
+    /// If set, reading an element does not prove that its transaction committed.
+    allows_dirty_reads: bool,
 }
 
 impl Versions {
     /// Infers the version orders and reports the anomalies found on the way.
-    pub(super) fn infer(store: &Store, appends: &mut Appends, report: &mut Report) -> Self {
+    pub(super) fn infer(
+        store: &Store,
+        appends: &mut Appends,
+        allows_dirty_reads: bool,
+        report: &mut Report,
+    ) -> Self {
         let mut versions = Self {
             orders: longest(store),
             writers: Vec::new(),
             observed: vec![false; store.rows.len()],
             garbage: 0,
+            allows_dirty_reads,
         };
         for key in 0..versions.orders.len() as u32 {
             versions.find_writers(store, appends, key, report);
@@ -79,7 +87,7 @@ impl Versions {
 
     /// Whether a transaction is known to have committed: it succeeded, or a read observed it.
     pub(super) fn is_committed(&self, store: &Store, number: u32) -> bool {
-        store.is_ok(number) || self.observed[number as usize]
+        store.is_ok(number) || (self.observed[number as usize] && !self.allows_dirty_reads)
     }
 
     /// Finds the writers of a key's elements.
@@ -110,6 +118,10 @@ impl Versions {
                 Outcome::Fail => {
                     aborted = Some((*element, writer));
                     report.add_finding(aborted_read(store, key, *element, writer, reader));
+                    self.writers.push(NONE);
+                    continue;
+                }
+                Outcome::Unknown if self.allows_dirty_reads => {
                     self.writers.push(NONE);
                     continue;
                 }

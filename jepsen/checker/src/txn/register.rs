@@ -2,17 +2,16 @@
 //!
 //! Values do not reveal the version order, so it is inferred. Nil comes first, and a transaction's
 //! write follows the version that it read. If the requested model guarantees session or real-time
-//! order, versions also follow the order of the transactions that access them. For histories of up to
-//! [`EXACT_MAX_TRANSACTIONS`] transactions, the remaining orders are then searched.
+//! order, versions also follow the order of the transactions that access them. Each rule applies only
+//! under the models that imply it.
 
 use super::components::components;
 use super::cycles::{Cycles, cycles};
-use super::graph::{Assumption, Dependency, EdgeFilter, EdgeKind, Edges, Graph};
+use super::graph::{Assumption, Dependency, EdgeFilter, EdgeKind, Edges};
 use super::lattice;
-use super::order::{EXACT_MAX_TRANSACTIONS, SerialOrder, find_serial_order};
 use super::register_order::{KeyAccess, order_by_access};
 use super::store::{StepAction, Store, UNREAD};
-use super::verdict::{self, StepSyntax};
+use super::verdict::{Claim, StepSyntax};
 use crate::budget::{Budget, LimitExceeded};
 use crate::checker::{Checker, ModelMismatch};
 use crate::hash::FastMap;
@@ -39,15 +38,15 @@ pub struct RwRegister {
 
 /// One value of one key.
 #[derive(Clone, Debug)]
-pub(super) struct Version {
-    pub(super) key: u32,
+struct Version {
+    key: u32,
     value: u32,
     /// The writing transaction. `NONE` for nil, and for values that the history does not write.
-    pub(super) writer: u32,
+    writer: u32,
     /// Whether this is its transaction's last write to the key.
     last: bool,
     /// The transactions that read it before writing the key themselves (external reads).
-    pub(super) readers: Vec<u32>,
+    readers: Vec<u32>,
 }
 
 impl RwRegister {
@@ -112,12 +111,7 @@ impl RwRegister {
         self.store
             .add_order_edges(&mut edges, assumption, &|number| committed[number as usize]);
         budget.check_deadline()?;
-        let graph = edges.into_graph();
-        let cycles = cycles(&graph, assumption, budget)?;
-        if cycles.found.is_empty() && report.findings.is_empty() {
-            self.search_serial_order(&graph, &committed, report, budget)?;
-        }
-        Ok(cycles)
+        cycles(&edges.into_graph(), assumption, budget)
     }
 
     /// For each transaction, whether it is known to have committed: it succeeded, or a read observed it.
@@ -223,8 +217,7 @@ impl RwRegister {
                 continue;
             };
             let first = *updates.entry(read).or_insert(access.transaction);
-            let known = self.versions[read as usize].writer != NONE || self.is_nil(read);
-            if first != access.transaction && known {
+            if first != access.transaction {
                 let key = self.store.keys.value(access.key);
                 let summary = format!(
                     "two transactions read the same version of key {key}, and both wrote it"
@@ -259,13 +252,19 @@ impl RwRegister {
         assumption: Assumption,
     ) -> Vec<(u32, u32, Assumption)> {
         let mut order = Vec::new();
+        if lattice::allows_dirty_reads(self.consistency) {
+            return order;
+        }
         for access in accesses {
             if let (Some(read), Some(wrote)) = (access.read, access.wrote) {
                 order.push((read, wrote, Assumption::Values));
             }
         }
-        order_by_access(accesses, assumption, &mut order);
-        // Skip versions without a writer: outside clients may write them repeatedly, and nil is always first.
+        // Weaker models allow stale reads.
+        if lattice::implies(self.consistency, "snapshot-isolation") {
+            order_by_access(accesses, assumption, &mut order);
+        }
+        // Skip versions without a writer: they have no node in the graph.
         let has_writer = |version: u32| self.versions[version as usize].writer != NONE;
         order.retain(|(before, after, _)| {
             before != after && has_writer(*before) && has_writer(*after)
@@ -372,45 +371,6 @@ impl RwRegister {
             }
         }
     }
-
-    /// Searches the remaining version orders, if the model implies serializability and the history is small.
-    fn search_serial_order(
-        &self,
-        graph: &Graph,
-        committed: &[bool],
-        report: &mut Report,
-        budget: &mut Budget<'_>,
-    ) -> Result<(), LimitExceeded> {
-        if !lattice::implies(self.consistency, "serializable") {
-            return Ok(());
-        }
-        let remark = format!(
-            "the write order was inferred; the remaining orders were not searched, because the \
-             search is limited to {EXACT_MAX_TRANSACTIONS} transactions"
-        );
-        if self.store.rows.len() > EXACT_MAX_TRANSACTIONS {
-            report.remarks.push(remark);
-            return Ok(());
-        }
-        let last = |version: &&Version| version.last && committed[version.writer as usize];
-        let versions: Vec<&Version> = self.versions.iter().filter(last).collect();
-        let assumption = lattice::assumption(self.consistency);
-        match find_serial_order(graph, self.store.rows.len(), &versions, assumption, budget)? {
-            SerialOrder::Exists => {}
-            SerialOrder::Undecided => report.remarks.push(remark),
-            SerialOrder::Impossible => {
-                let suffix = match assumption {
-                    Assumption::Values => "",
-                    Assumption::Session => "-process",
-                    Assumption::Realtime => "-realtime",
-                };
-                let summary = "the transactions have no serial order under any order of each \
-                               key's writes";
-                report.add_finding(Finding::new(format!("no-serial-order{suffix}"), summary));
-            }
-        }
-        Ok(())
-    }
 }
 
 impl Checker for RwRegister {
@@ -450,16 +410,13 @@ impl Checker for RwRegister {
 
     fn check(mut self: Box<Self>, budget: &mut Budget<'_>) -> Report {
         let mut report = Report::valid(self.store.rows.len() as u64);
-        match self.run(&mut report, budget) {
-            Ok(cycles) => {
-                verdict::report_cycles(&cycles, &self.store, &STEP_SYNTAX, &mut report);
-                verdict::decide(&mut report, self.consistency, cycles.partial);
-            }
-            Err(spent) => {
-                verdict::decide(&mut report, self.consistency, false);
-                report.unknown(spent);
-            }
-        }
-        report
+        let cycles = self.run(&mut report, budget);
+        let claim = Claim {
+            store: &self.store,
+            syntax: &STEP_SYNTAX,
+            consistency: self.consistency,
+            closed: self.closed,
+        };
+        claim.decide(report, cycles, budget)
     }
 }

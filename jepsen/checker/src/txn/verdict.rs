@@ -3,7 +3,10 @@
 use super::cycles::{Cycle, Cycles};
 use super::graph::{Assumption, Dependency, EdgeKind};
 use super::lattice;
+use super::observations::{BadRead, Observations, Unwritten};
 use super::store::{StepAction, Store, UNREAD};
+use super::witness::{self, NoWitness};
+use crate::budget::{Budget, LimitExceeded};
 use crate::picture::Picture;
 use crate::report::{Finding, Report, Verdict};
 
@@ -15,35 +18,114 @@ pub(super) struct StepSyntax {
     pub(super) lists: bool,
 }
 
-/// Adds a finding to the report for each cycle.
-pub(super) fn report_cycles(
-    cycles: &Cycles,
-    store: &Store,
-    syntax: &StepSyntax,
-    report: &mut Report,
-) {
-    for (name, cycle) in &cycles.found {
-        report.add_finding(finding(name, cycle, store, syntax));
-    }
+/// A history, and the model that it is claimed to satisfy.
+pub(super) struct Claim<'a> {
+    pub(super) store: &'a Store,
+    pub(super) syntax: &'a StepSyntax,
+    pub(super) consistency: &'static str,
+    /// Whether only the history's clients write.
+    pub(super) closed: bool,
 }
 
-/// Sets the verdict: invalid if an anomaly rules out the requested model.
-pub(super) fn decide(report: &mut Report, consistency: &'static str, partial: bool) {
-    let names = report.counts.iter().map(|(name, _)| name.as_str());
-    report.ruled_out = lattice::ruled_out(names);
-    let broken = report.ruled_out.iter();
-    if broken
-        .clone()
-        .any(|model| lattice::implies(consistency, model))
-    {
-        report.verdict = Verdict::Invalid;
-    } else if partial {
-        let reason = "cycles exist, but the search for the kinds that decide the verdict was \
-                       incomplete";
-        *report = report.clone().inconclusive(reason);
-    } else if !report.ruled_out.is_empty() {
-        let remark = format!("none of the anomalies found rules out {consistency}");
-        report.remarks.push(remark);
+impl Claim<'_> {
+    /// Completes a report of inferred anomalies. It stays valid only if there is a witness.
+    pub(super) fn decide(
+        &self,
+        mut report: Report,
+        cycles: Result<Cycles, LimitExceeded>,
+        budget: &mut Budget<'_>,
+    ) -> Report {
+        let consistency = self.consistency;
+        for (name, cycle) in cycles.iter().flat_map(|cycles| &cycles.found) {
+            report.add_finding(finding(name, cycle, self.store, self.syntax));
+        }
+        report.ruled_out = lattice::ruled_out(report.counts.iter().map(|(name, _)| name.as_str()));
+        if report
+            .ruled_out
+            .iter()
+            .any(|model| lattice::implies(consistency, model))
+        {
+            report.verdict = Verdict::Invalid;
+        }
+        if let Err(limit) = cycles {
+            report.unknown(limit);
+        }
+        if report.verdict != Verdict::Valid {
+            return report;
+        }
+        let unwritten = if self.closed {
+            Unwritten::Forbidden
+        } else {
+            Unwritten::Preloaded
+        };
+        match self.find_witness(unwritten, budget) {
+            Ok(()) if report.ruled_out.is_empty() => {}
+            Ok(()) => report.remarks.push(format!(
+                "none of the anomalies found rules out {consistency}"
+            )),
+            Err(NoWitness::Undecided(reason)) => return report.inconclusive(&reason),
+            Err(NoWitness::BadRead(read)) => report.invalid(self.bad_read(&read)),
+            Err(NoWitness::Impossible) => report.invalid(self.no_order()),
+        }
+        if report.verdict == Verdict::Invalid {
+            report
+                .ruled_out
+                .retain(|model| !lattice::implies(model, consistency));
+            report.ruled_out.push(consistency);
+        }
+        report
+    }
+
+    fn find_witness(&self, unwritten: Unwritten, budget: &mut Budget<'_>) -> Result<(), NoWitness> {
+        let allows_dirty_reads = lattice::allows_dirty_reads(self.consistency);
+        let observations =
+            Observations::collect(self.store, self.syntax, unwritten, allows_dirty_reads)
+                .map_err(NoWitness::BadRead)?;
+        match witness::find(self.store, &observations, self.consistency, budget) {
+            Err(NoWitness::BadRead(_) | NoWitness::Impossible) if observations.assumes_preload => {
+                self.find_witness(Unwritten::External, budget)?;
+                let reason = "the history reads values that it never writes. It is invalid if they were preloaded, \
+                              and valid if other clients wrote them meanwhile; add their writes to the history";
+                Err(NoWitness::Undecided(reason.to_owned()))
+            }
+            result => result,
+        }
+    }
+
+    fn bad_read(&self, read: &BadRead) -> Finding {
+        let (store, syntax) = (self.store, self.syntax);
+        let [anomaly, problem] = read.anomaly.describe();
+        let key = store.keys.value(read.key);
+        let writer = read
+            .writer
+            .filter(|writer| (*writer as usize) < store.rows.len());
+        let cited = writer.into_iter().chain([read.transaction]);
+        Finding::new(
+            anomaly,
+            format!("a transaction's read of key {key} {problem}"),
+        )
+        .citing(cited.clone().flat_map(|it| store.locations([it])))
+        .steps(
+            cited
+                .map(|it| store.describe(it, syntax.write, syntax.lists))
+                .collect(),
+        )
+    }
+
+    fn no_order(&self) -> Finding {
+        let anomaly = match self.consistency {
+            "serializable" => "no-serial-order",
+            "strong-session-serializable" => "no-serial-order-process",
+            lattice::STRICT => "no-serial-order-realtime",
+            _ => "no-version-order",
+        };
+        Finding::new(
+            anomaly,
+            format!(
+                "the transactions violate {} under every order of each key's writes",
+                self.consistency
+            ),
+        )
     }
 }
 

@@ -135,7 +135,7 @@ fn compare_with_brute_force(seed: u64, unique: bool) -> bool {
 
 #[test]
 fn registers_agree_with_all_linearizations() {
-    let seeds = crate::brute_force::seeds();
+    let seeds = crate::brute_force::seeds(super::FULL_HISTORIES);
     let count = seeds.end - seeds.start;
     let valid = seeds
         .filter(|seed| compare_with_brute_force(*seed, seed % 3 == 0))

@@ -1,38 +1,34 @@
-//! Compares the transaction checkers with an exhaustive search of all serial orders.
+//! Compares the transaction checkers with an exhaustive search of all commit orders, for every model.
 
 use std::collections::BTreeMap;
 
 use quorate_jepsen::history::Outcome;
 use quorate_jepsen::value::Value;
-use quorate_jepsen::{Budget, Model, Options, Verdict, check};
+use quorate_jepsen::{Budget, Model, Options, check};
 
+use crate::brute_force::isolation::{Definition, MODELS};
 use crate::brute_force::recording::{Slot, operations, schedule};
 use crate::brute_force::rng::SeededRng;
+use crate::brute_force::{Agreement, FULL_HISTORIES, QUICK_HISTORIES, seeds};
 
-const KEYS: u64 = 3;
+/// The initial value of every key in some histories.
+const PRELOADED: i64 = 100;
 
 /// A transaction step. A read holds all values that the key has had, in order; a register read returns only
 /// the last one.
 #[derive(Clone, Debug)]
-enum Step {
+pub enum Step {
     Read(u64, Vec<i64>),
     Write(u64, i64),
 }
 
 type State = BTreeMap<u64, Vec<i64>>;
 
-/// The ordering constraint that the serial order must also satisfy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Order {
-    Any,
-    Session,
-    Time,
-}
-
 fn plan(rng: &mut SeededRng, count: usize) -> Vec<Vec<Step>> {
     let mut next = 0;
+    let keys = 2 + rng.below(2);
     let mut steps = |rng: &mut SeededRng| {
-        let key = rng.below(KEYS);
+        let key = rng.below(keys);
         if rng.percent(50) {
             return Step::Read(key, Vec::new());
         }
@@ -40,7 +36,7 @@ fn plan(rng: &mut SeededRng, count: usize) -> Vec<Vec<Step>> {
         Step::Write(key, next)
     };
     (0..count)
-        .map(|_| (0..1 + rng.below(3)).map(|_| steps(rng)).collect())
+        .map(|_| (0..1 + rng.below(4)).map(|_| steps(rng)).collect())
         .collect()
 }
 
@@ -83,86 +79,34 @@ fn simulate(rng: &mut SeededRng, slots: &[Slot], transactions: &mut [Vec<Step>])
             history.push(state);
         }
     }
-    if rng.percent(30) {
+    while rng.percent(55) {
         corrupt_read(rng, &history, transactions);
     }
 }
 
-/// Makes one read return the key's value from another point in time.
+/// Makes one read return the key's value from another point in time, sometimes with its elements changed.
 fn corrupt_read(rng: &mut SeededRng, history: &[State], transactions: &mut [Vec<Step>]) {
     let transaction = rng.index(transactions);
     let at = rng.index(history);
     let step = rng.index(&transactions[transaction]);
     if let Step::Read(key, seen) = &mut transactions[transaction][step] {
         *seen = history[at].get(key).cloned().unwrap_or_default();
-    }
-}
-
-struct BruteForce<'a> {
-    slots: &'a [Slot],
-    transactions: &'a [Vec<Step>],
-    lists: bool,
-    order: Order,
-}
-
-impl BruteForce<'_> {
-    fn reads_match(&self, state: &State, slot: usize) -> bool {
-        if self.slots[slot].outcome != Outcome::Ok {
-            return true;
-        }
-        let mut filled = self.transactions[slot].clone();
-        fill(state, &mut filled);
-        filled
-            .iter()
-            .zip(&self.transactions[slot])
-            .all(|pair| match pair {
-                (Step::Read(_, expected), Step::Read(_, seen)) if self.lists => expected == seen,
-                (Step::Read(_, expected), Step::Read(_, seen)) => expected.last() == seen.last(),
-                _ => true,
-            })
-    }
-
-    fn precedes(&self, one: usize, other: usize) -> bool {
-        let (one, other) = (&self.slots[one], &self.slots[other]);
-        match self.order {
-            Order::Any => false,
-            Order::Session => one.process == other.process && one.invoked < other.invoked,
-            Order::Time => one.returned() < other.invoked,
-        }
-    }
-
-    fn has_order(&self, done: &mut Vec<bool>, state: &State) -> bool {
-        let slots = 0..self.slots.len();
-        let open =
-            |done: &[bool], slot: usize| !done[slot] && self.slots[slot].outcome != Outcome::Fail;
-        let is_required = |slot: usize| self.slots[slot].outcome == Outcome::Ok;
-        if slots
-            .clone()
-            .all(|slot| !open(done, slot) || !is_required(slot))
-        {
-            return true;
-        }
-        slots.clone().any(|slot| {
-            let blocked = slots.clone().any(|other| {
-                other != slot
-                    && open(done, other)
-                    && is_required(other)
-                    && self.precedes(other, slot)
-            });
-            if !open(done, slot) || blocked || !self.reads_match(state, slot) {
-                return false;
+        if !seen.is_empty() {
+            let (one, other) = (rng.index(seen), rng.index(seen));
+            match rng.below(10) {
+                0 => seen.swap(one, other),
+                1 => seen.truncate(one),
+                2 => seen.push(seen[one]),
+                3 => {
+                    seen.remove(one);
+                }
+                _ => {}
             }
-            let mut next = state.clone();
-            apply(&mut next, &self.transactions[slot]);
-            done[slot] = true;
-            let found = self.has_order(done, &next);
-            done[slot] = false;
-            found
-        })
+        }
     }
 }
 
-fn values(steps: &[Step], lists: bool, with_results: bool) -> Value {
+fn values(steps: &[Step], lists: bool, with_results: bool, initial: Option<i64>) -> Value {
     let parts: Vec<Value> = steps
         .iter()
         .map(|step| match step {
@@ -175,7 +119,7 @@ fn values(steps: &[Step], lists: bool, with_results: bool) -> Value {
                 ])
             }
             Step::Read(key, seen) => {
-                let mut ints = seen.iter().copied().map(Value::Int);
+                let mut ints = initial.iter().chain(seen).copied().map(Value::Int);
                 let value = match (with_results, lists) {
                     (false, _) => Value::Nil,
                     (true, true) => Value::list(ints.collect::<Vec<_>>()),
@@ -188,8 +132,10 @@ fn values(steps: &[Step], lists: bool, with_results: bool) -> Value {
     Value::list(parts)
 }
 
-fn compare_with_brute_force(seed: u64, lists: bool) -> bool {
+fn compare_with_brute_force(seed: u64, model: Model, agreements: &mut [Agreement]) {
+    let lists = model == Model::ListAppend;
     let mut rng = SeededRng::new(seed);
+    let initial = rng.percent(20).then_some(PRELOADED);
     let count = 2 + rng.below(5) as usize;
     let slots = schedule(&mut rng, count);
     let mut transactions = plan(&mut rng, count);
@@ -199,67 +145,49 @@ fn compare_with_brute_force(seed: u64, lists: bool) -> bool {
         .map(|steps| {
             (
                 "txn",
-                values(steps, lists, false),
-                values(steps, lists, true),
+                values(steps, lists, false, initial),
+                values(steps, lists, true, initial),
             )
         })
         .collect();
     let operations = operations(&slots, &records);
-    let model = if lists {
-        Model::ListAppend
-    } else {
-        Model::RwRegister
-    };
-    let mut valid = true;
-    for (order, name) in [
-        (Order::Any, "serializable"),
-        (Order::Session, "strong-session-serializable"),
-        (Order::Time, "strict-serializable"),
-    ] {
+    for ((name, isolation, order), agreement) in MODELS.into_iter().zip(agreements) {
         let options = Options {
             consistency: Some(name.to_owned()),
             ..Options::default()
         };
-        let stream = operations.clone().into_iter().map(Ok);
+        let stream = operations.iter().cloned().map(Ok);
         let report = check(stream, model, &options, &mut Budget::unbounded())
             .expect("a valid transaction history");
-        let search = BruteForce {
+        let definition = Definition {
             slots: &slots,
             transactions: &transactions,
             lists,
+            isolation,
             order,
         };
-        let expected = search.has_order(&mut vec![false; count], &State::new());
-        assert_eq!(
-            report.verdict == Verdict::Valid,
-            expected,
-            "seed {seed}, {model}, {name}\n{slots:#?}\n{transactions:#?}\n{}",
-            report.to_text(name)
-        );
-        assert_ne!(report.verdict, Verdict::Unknown, "seed {seed}");
-        valid &= expected;
+        agreement.record(seed, &report, definition.holds(&[]), || {
+            format!("{initial:?}\n{slots:?}\n{transactions:?}")
+        });
     }
-    valid
 }
 
-fn all_agree(lists: bool) {
-    let seeds = crate::brute_force::seeds();
-    let count = seeds.end - seeds.start;
-    let valid = seeds
-        .filter(|seed| compare_with_brute_force(*seed, lists))
-        .count() as u64;
-    assert!(
-        count < 100 || (valid > count / 10 && valid < count * 9 / 10),
-        "{valid} of {count}"
-    );
+fn all_agree(histories: u64) {
+    let agreements = [Model::ListAppend, Model::RwRegister].map(|model| {
+        let mut agreements = MODELS.map(|(name, ..)| Agreement::new(model.name(), name));
+        seeds(histories).for_each(|seed| compare_with_brute_force(seed, model, &mut agreements));
+        agreements
+    });
+    Agreement::assert_all(agreements.as_flattened());
 }
 
 #[test]
-fn lists_agree_with_all_serial_orders() {
-    all_agree(true);
+fn transactions_agree_with_all_commit_orders() {
+    all_agree(QUICK_HISTORIES);
 }
 
 #[test]
-fn transactions_of_registers_agree_with_all_serial_orders() {
-    all_agree(false);
+#[ignore = "slow"]
+fn transactions_agree_on_many_histories() {
+    all_agree(FULL_HISTORIES);
 }
