@@ -37,6 +37,7 @@ pub struct NodeClock {
     cautious: AtomicI64,
     disagreement: AtomicU64,
     has_estimate: AtomicBool,
+    has_peers: AtomicBool,
     /// See [`PeerClocks::max_offset`].
     max_offset: AtomicU64,
     /// [`NodeClock::revision_floor`], extrapolated back to `origin`; 0: no revision is known.
@@ -59,6 +60,7 @@ impl NodeClock {
             cautious: AtomicI64::new(0),
             disagreement: AtomicU64::new(0),
             has_estimate: AtomicBool::new(false),
+            has_peers: AtomicBool::new(true),
             max_offset: AtomicU64::new(0),
             floor_at_origin: AtomicU64::new(0),
             may_lead: AtomicBool::new(false),
@@ -131,8 +133,8 @@ impl NodeClock {
         }
     }
 
-    /// Records a committed revision, or a peer's [`NodeClock::revision_floor`]. Never pass a clock reading:
-    /// one wrong clock would move all revisions.
+    /// Records a committed revision, or a peer's [`NodeClock::revision_floor`]. An unchecked reading
+    /// of one wrong clock would move all revisions.
     pub fn observe_revision(&self, revision: Timestamp) {
         let at_origin = revision.0.saturating_sub(decayed(self.elapsed_micros()));
         if revision <= FLOOR_MAX {
@@ -150,12 +152,17 @@ impl NodeClock {
         self.has_estimate.load(Ordering::Relaxed)
     }
 
+    /// Whether this clock was compared with a peer's, if there is any peer.
+    fn is_compared(&self) -> bool {
+        self.has_estimate() || !self.has_peers.load(Ordering::Relaxed)
+    }
+
     /// How long ago `revision` was assigned, apart from [`NodeClock::uncertainty`]. `None` if clocks disagree
     /// or revisions have a lead, because revision time stands still while nodes are stopped.
     pub fn age_of(&self, revision: Timestamp) -> Option<Duration> {
         let (wall, now) = self.wall_and_revision_time();
-        let is_known =
-            now <= wall.saturating_add(CLOCK_OFFSET_MAX) && self.disagreement().is_zero();
+        let is_known = (now == wall || now <= wall.saturating_add(self.uncertainty(None)))
+            && self.disagreement().is_zero();
         is_known.then(|| now.saturating_duration_since(revision))
     }
 
@@ -171,14 +178,14 @@ impl NodeClock {
 
     /// A time that at least half of the nodes have reached, for actions that must not happen early.
     /// `None` if the node has peers but knows none of their clocks yet.
-    pub fn conservative_now(&self, has_peers: bool) -> Option<ExpiryClock> {
+    pub fn conservative_now(&self) -> Option<ExpiryClock> {
         let clock = self.expiry_clock();
         let estimate = self.peers.lock().clock_estimate();
         let shift = estimate
             .conservative
             .saturating_sub(estimate.cautious_correction());
         let now = Timestamp(clock.now.0.saturating_add_signed(shift.min(0)));
-        (!has_peers || self.has_estimate()).then_some(ExpiryClock { now, ..clock })
+        self.is_compared().then_some(ExpiryClock { now, ..clock })
     }
 
     /// A timestamp greater than all earlier ones of this node, except those issued while its clock
@@ -190,6 +197,16 @@ impl NodeClock {
             *hybrid = HybridClock::resume(now, CLOCK_OFFSET_MAX);
         }
         hybrid.tick(now)
+    }
+
+    /// Like [`NodeClock::tick`], for a value that no log orders. Its timestamp counts as a revision, so that
+    /// it expires on time and later values are newer, even if the clock is set back.
+    pub fn tick_for_value(&self) -> Timestamp {
+        let timestamp = self.tick();
+        if self.is_compared() {
+            self.observe_revision(timestamp);
+        }
+        timestamp
     }
 
     /// Records the clock in a peer's heartbeat. The peer read it no earlier than `not_before`, if the
@@ -213,6 +230,7 @@ impl NodeClock {
         self.local_now();
         let mut peer_clocks = self.peers.lock();
         self.base.store(self.read_clock().1, Ordering::Relaxed);
+        self.has_peers.store(!peers.is_empty(), Ordering::Relaxed);
         peer_clocks.refresh(peers, self.origin.elapsed());
         self.cache_estimate(&peer_clocks)
     }

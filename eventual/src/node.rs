@@ -20,7 +20,7 @@ use quorate_storage::log::{LogError, NodeLog, Vote};
 use quorate_types::causal::{Actor, Clock, Dots, KeyState};
 use quorate_types::limits::{CLOCK_OFFSET_MAX, MESSAGE_MAX_BYTES};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId, Task, Timestamp};
+use quorate_types::{NodeId, RangeId, Task};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -114,7 +114,7 @@ pub struct EventualNode {
 pub(crate) struct Inner {
     pub(crate) node: NodeId,
     incarnation: u32,
-    pub(crate) started: Timestamp,
+    pub(crate) started: Instant,
     pub(crate) options: EventualOptions,
     pub(crate) log: NodeLog,
     pub(crate) engine: Engine,
@@ -219,7 +219,7 @@ impl EventualNode {
         let inner = Arc::new(Inner {
             node,
             incarnation,
-            started: peers.now(),
+            started: Instant::now(),
             options,
             log,
             engine,

@@ -131,3 +131,33 @@ async fn data_with_future_revisions_is_backed_up_restored_and_salvaged() {
     source.ready().await;
     check_values_and_expiry(&source, "second").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn eventual_keyspace_works_after_its_only_node_started_with_a_wrong_clock() {
+    let dir = tempfile::tempdir().unwrap();
+    let offset = dir.path().join("clock");
+    let mut cluster =
+        Cluster::start_with(1, &[format!("--clock-offset-file={}", offset.display())]).await;
+    cluster
+        .expect_line(0, "keyspace create hits --mode eventual --conflict counter")
+        .await;
+    cluster.node(1).terminate().await;
+    std::fs::write(&offset, AHEAD_MS).unwrap();
+    cluster.node(1).start();
+    // Only the eventual store is written, so no revision shows the wrong time.
+    wait_until("an increment", READY_TIMEOUT, async || {
+        let increment = ["incr", "during", "--ttl", "1s", "--keyspace", "hits"];
+        !cluster.run(&increment).await.text().is_empty()
+    })
+    .await;
+    std::fs::write(&offset, "0").unwrap();
+    wait_until("the counter to expire", READY_TIMEOUT, async || {
+        cluster
+            .expect_line(0, "scan --keyspace hits")
+            .await
+            .text()
+            .is_empty()
+    })
+    .await;
+    cluster.expect_line(0, "incr after --keyspace hits").await;
+}

@@ -5,7 +5,8 @@
 use std::time::Duration;
 
 use quorate_proto::{internal as wire, v1};
-use quorate_types::{Revision, Timestamp};
+use quorate_types::causal::Lifetime;
+use quorate_types::{ExpiryClock, Revision, Timestamp};
 
 use crate::catalog::{CatalogError, CatalogView, KeyspaceView, next_epoch};
 
@@ -17,9 +18,14 @@ const RETENTION_TTL: Duration = Duration::from_secs(3600);
 const HOLDERS_MAX: usize = 64;
 
 /// The numbers of a setting after its expiry time. `None` if it has expired.
-fn parse_unexpired(value: &str, now: Timestamp) -> Option<impl Iterator<Item = u64>> {
+fn parse_unexpired(value: &str, now: ExpiryClock) -> Option<impl Iterator<Item = u64>> {
     let mut numbers = value.split(' ').filter_map(|number| number.parse().ok());
-    (numbers.next()? > now.0).then_some(numbers)
+    let expiry = Timestamp(numbers.next()?);
+    let lifetime = Lifetime {
+        timestamp: expiry.saturating_sub(RETENTION_TTL),
+        expiry: Some(expiry),
+    };
+    (!now.has_expired(lifetime)).then_some(numbers)
 }
 
 fn requests(catalog: &wire::Catalog) -> impl Iterator<Item = &String> {
@@ -29,7 +35,7 @@ fn requests(catalog: &wire::Catalog) -> impl Iterator<Item = &String> {
 
 impl CatalogView {
     /// The oldest revision of a keyspace that a backup needs.
-    pub fn retained_from(&self, keyspace: &KeyspaceView, now: Timestamp) -> Option<Revision> {
+    pub fn retained_from(&self, keyspace: &KeyspaceView, now: ExpiryClock) -> Option<Revision> {
         let needed = requests(self.wire()).filter_map(|value| {
             let mut numbers = parse_unexpired(value, now)?;
             let from = numbers.next()?;
@@ -48,7 +54,7 @@ impl CatalogView {
 pub fn with_history_retained(
     base: &wire::Catalog,
     request: &v1::KeepHistoryRequest,
-    now: Timestamp,
+    now: ExpiryClock,
 ) -> Result<wire::Catalog, CatalogError> {
     let mut next = next_epoch(base);
     let setting_name = format!("{SETTING}{:016x}", request.holder);
@@ -65,7 +71,7 @@ pub fn with_history_retained(
     }
     let known = base.keyspaces.iter().map(|keyspace| keyspace.incarnation);
     let wanted = known.filter(|one| request.incarnations.contains(one));
-    let numbers = [now.saturating_add(RETENTION_TTL).0, request.from]
+    let numbers = [now.now.saturating_add(RETENTION_TTL).0, request.from]
         .into_iter()
         .chain(wanted);
     let numbers: Vec<String> = numbers.map(|number| number.to_string()).collect();
@@ -93,10 +99,19 @@ mod tests {
             view.retained_from(&view.keyspaces()[0], now)
                 .map(|from| from.0)
         };
-        let now = Timestamp(100);
+        let now = ExpiryClock::from(Timestamp(100));
         assert_eq!(keep(1, 50, &all, now), Some(50));
         assert_eq!(keep(2, 70, &all, now), Some(50));
         assert_eq!(keep(1, 0, &[], now), Some(70));
-        assert_eq!(keep(1, 0, &[], now.saturating_add(RETENTION_TTL)), None);
+        let later = now.now.saturating_add(RETENTION_TTL);
+        assert_eq!(keep(1, 0, &[], later.into()), None);
+
+        // A request at a wrong time lasts no longer once the clock is corrected.
+        let error = 24 * RETENTION_TTL;
+        assert_eq!(
+            keep(2, 70, &all, now.now.saturating_add(error).into()),
+            Some(70)
+        );
+        assert_eq!(keep(1, 0, &[], ExpiryClock::from_wall(later, error)), None);
     }
 }

@@ -119,6 +119,11 @@ impl DedupTable {
         }
     }
 
+    /// Records that no forgotten write was first tried after `latest`, whatever its timestamp.
+    pub(crate) fn limit_floor(&mut self, latest: Timestamp) {
+        self.floor = self.floor.min(Some(latest));
+    }
+
     /// Whether a write first tried at that time would still be remembered.
     pub(crate) fn is_in_window(&self, first_tried: Timestamp) -> bool {
         self.floor.is_none_or(|floor| first_tried > floor)

@@ -10,6 +10,7 @@ use quorate_types::causal::{
     Actor, Context, Delta, Dot, Dots, KeyState, Limits, Part, PlannedDelta, Update, WriteContext,
     WriteError, WriteSource, missing_concurrent_deltas, narrow_contexts, plan,
 };
+use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
 
 use super::WriteRequest;
@@ -104,11 +105,12 @@ impl LocalWriter<'_> {
                 .find(request.range, self.placement, &request.key, it)
         });
         let is_in_window = || {
-            first_tried
-                >= inner
-                    .started
-                    .saturating_add(inner.peers.expiry_clock().lead)
-                && inner.dedup.lock().is_in_window(first_tried)
+            // The clock may have been wrong when the node started, or when it forgot a write.
+            let now = inner.peers.expiry_clock().now;
+            let mut dedup = inner.dedup.lock();
+            dedup.limit_floor(now.saturating_add(CLOCK_OFFSET_MAX));
+            first_tried >= now.saturating_sub(inner.started.elapsed())
+                && dedup.is_in_window(first_tried)
         };
         let stored = match elsewhere {
             Some(earlier) => record_of(earlier).and_then(|record| self.store_again(record, hold)),

@@ -230,7 +230,7 @@ impl Gateway {
             .context
             .and_then(|sealed| self.shown_dot_of_context(sealed));
         self.advance_for_session(&write.session, key_ref.range.id);
-        let now = self.node().clock();
+        let now = self.node().value_timestamp();
         let expiry = (write.ttl > 0).then(|| Timestamp(now.0.saturating_add(write.ttl)));
         let mut deadline = context.arrived;
         let mut until = |budget: Option<Duration>| {

@@ -24,6 +24,11 @@ impl RaftNode {
         self.inner.clock.tick()
     }
 
+    /// Like [`RaftNode::clock`], for a write to the eventual store.
+    pub fn value_timestamp(&self) -> Timestamp {
+        self.inner.clock.tick_for_value()
+    }
+
     /// The revision time. After a wrong clock, it can be far ahead of [`RaftNode::wall_clock`].
     pub fn now(&self) -> Timestamp {
         self.inner.clock.now()
@@ -67,7 +72,10 @@ impl ClockMonitor {
         let catalog = node.catalog.borrow().clone();
         let may_lead = catalog.cluster_version() >= REVISION_LEAD_VERSION;
         node.clock.allow_lead(may_lead);
-        let verdict = node.clock.refresh(&node.clock_peers());
+        let mut peers = node.peers();
+        // The last readings of stopped, drained nodes must not outvote the others.
+        peers.retain(|peer| node.inbound.is_alive(*peer) || !catalog.is_drained(*peer));
+        let verdict = node.clock.refresh(&peers);
         let lead = node.clock.revision_lead();
         metrics::gauge!("quorate_clock_offset_seconds").set(-verdict.to_median as f64 / 1e6);
         metrics::gauge!("quorate_revision_lead_seconds").set(lead.as_secs_f64());
@@ -95,16 +103,6 @@ impl ClockMonitor {
         let is_lasting = self.bad_heartbeats > HEARTBEATS_BEFORE_ALARM;
         node.alarms
             .set(AlarmSubject::Clock, problem.filter(|_| is_lasting));
-    }
-}
-
-impl Inner {
-    /// The peers whose clocks count. The last readings of stopped, drained nodes must not outvote the others.
-    pub(super) fn clock_peers(&self) -> Vec<NodeId> {
-        let catalog = self.catalog.borrow().clone();
-        let mut peers = self.peers();
-        peers.retain(|peer| self.inbound.is_alive(*peer) || !catalog.is_drained(*peer));
-        peers
     }
 }
 

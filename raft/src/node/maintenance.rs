@@ -334,7 +334,7 @@ impl Inner {
         let history = group.shared.machine.lock().options().history;
         known.pauses.record(at.last_change, history);
         if group.is_leader() {
-            if let Some(now) = self.clock.conservative_now(!self.clock_peers().is_empty()) {
+            if let Some(now) = self.clock.conservative_now() {
                 self.expire(group, now, &mut known.sweep);
                 self.advance_gc_floor(group, now, &known.pauses);
                 if group.range == RangeId::META
@@ -396,7 +396,7 @@ impl Inner {
         let view = self.catalog.borrow().clone();
         if floor > at.floor
             && let Some((keyspace, _)) = view.range(group.range)
-            && let Some(kept) = view.retained_from(keyspace, wall)
+            && let Some(kept) = view.retained_from(keyspace, clock)
         {
             floor = floor.min(kept);
         }

@@ -656,7 +656,7 @@ impl Inner {
             .get(SETTING_WINDOW)
             .and_then(|w| w.parse().ok());
         let is_kept = view
-            .retained_from(keyspace, self.clock.expiry_clock().wall())
+            .retained_from(keyspace, self.clock.expiry_clock())
             .is_some();
         let history = keyspace.options.history.as_micros().max(is_kept.into());
         let mut options = RangeOptions {

@@ -52,7 +52,7 @@ impl Backup for BackupService {
     ) -> Result<Response<v1::KeepHistoryResponse>, Status> {
         let deadline = deadline_of(&request)?;
         let (request, node) = (request.into_inner(), self.0.node());
-        let keep = |base: &_| with_history_retained(base, &request, node.wall_clock());
+        let keep = |base: &_| with_history_retained(base, &request, node.expiry_clock());
         let kept = self.0.boxed().change_topology(deadline, "holder", &keep);
         kept.await?;
         Ok(Response::new(v1::KeepHistoryResponse {}))
