@@ -5,12 +5,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use prost::Message;
-use quorate_proto::internal::{Envelope, Failure, envelope::Body};
+use quorate_proto::internal::{Envelope, Failure, ReadIndexRequest, envelope::Body};
 use quorate_types::NodeId;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
-use super::{Class, ENVELOPE_MAX_BYTES, SendError, SharedTransport};
+use super::delivery::{Probes, TRANSIT_MAX};
+use super::{Class, ENVELOPE_MAX_BYTES, NODE, SendError, SharedTransport};
 
 /// Why a call got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -52,6 +54,7 @@ struct Pending {
 pub struct Calls {
     transport: SharedTransport,
     pending: Mutex<HashMap<u64, Pending>>,
+    probes: Mutex<Probes>,
     next: AtomicU64,
 }
 
@@ -62,6 +65,7 @@ impl Calls {
         Calls {
             transport,
             pending: Mutex::default(),
+            probes: Mutex::default(),
             next: AtomicU64::new(first_id),
         }
     }
@@ -145,6 +149,67 @@ impl Calls {
         body: Body,
         timeout: Duration,
     ) -> Result<Body, CallError> {
+        let call = self.send_and_wait((to, generation), class, group, body);
+        tokio::time::timeout(timeout, call)
+            .await
+            .unwrap_or(Err(CallError::TimedOut))
+    }
+
+    /// Like [`Calls::call_replica`], but does not time out while the request is in transit. Sending it again
+    /// would only lengthen the queue of a slow link. A broken connection still fails the call at once.
+    pub async fn transfer(
+        &self,
+        (to, generation): (NodeId, u32),
+        class: Class,
+        group: u64,
+        body: Body,
+        timeout: Duration,
+    ) -> Result<Body, CallError> {
+        let expired = async {
+            let sent_at = Instant::now();
+            tokio::time::sleep(timeout / 4).await;
+            while self.probe(to, class, sent_at) && sent_at.elapsed() < TRANSIT_MAX {
+                tokio::time::sleep(timeout / 4).await;
+            }
+            tokio::time::sleep_until((sent_at + timeout).max(Instant::now() + timeout / 2)).await;
+        };
+        tokio::select! {
+            biased;
+            result = self.send_and_wait((to, generation), class, group, body) => result,
+            () = expired => Err(CallError::TimedOut),
+        }
+    }
+
+    /// Returns whether a request may still be in transit, and if so sends a probe after it.
+    fn probe(&self, to: NodeId, class: Class, sent_at: Instant) -> bool {
+        if !self.probes.lock().may_be_in_transit(to, class, sent_at) {
+            return false;
+        }
+        let id = self.next_id();
+        if !self.probes.lock().begin(to, class, id) {
+            return true;
+        }
+        // No range has this ID, so nodes of every version refuse the request immediately.
+        let body = Some(Body::ReadIndex(ReadIndexRequest::default()));
+        let probe = Envelope {
+            group: NODE.0,
+            id,
+            body,
+            ..Envelope::default()
+        };
+        matches!(
+            self.transport.send(to, class, probe),
+            Ok(()) | Err(SendError::Full)
+        )
+    }
+
+    async fn send_and_wait(
+        &self,
+        (to, generation): (NodeId, u32),
+        class: Class,
+        group: u64,
+        body: Body,
+    ) -> Result<Body, CallError> {
         let id = self.next_id();
         let envelope = Envelope {
             group,
@@ -172,21 +237,20 @@ impl Calls {
         );
         let _guard = PendingGuard { calls: self, id };
         self.transport.send(to, class, envelope)?;
-        match tokio::time::timeout(timeout, receiver).await {
-            Ok(Ok(Ok(Body::Failure(failure)))) => Err(match failure.answer_bytes {
+        match receiver.await {
+            Ok(Ok(Body::Failure(failure))) => Err(match failure.answer_bytes {
                 0 => CallError::Refused(failure.problem),
                 bytes => CallError::ResponseTooLarge { bytes },
             }),
-            Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(CallError::ConnectionLost),
-            Err(_) => Err(CallError::TimedOut),
+            Ok(result) => result,
+            Err(_) => Err(CallError::ConnectionLost),
         }
     }
 
     /// Delivers a response to the waiting call. Late responses are dropped.
     pub fn complete(&self, from: NodeId, id: u64, body: Body) {
         let Some(pending) = self.pending.lock().remove(&id) else {
-            return;
+            return self.probes.lock().complete(from, id);
         };
         if pending.to == from {
             // The caller may have given up just now.

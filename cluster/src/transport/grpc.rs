@@ -90,6 +90,7 @@ pub struct GrpcTransport {
     options: TransportOptions,
     handler: OnceLock<Weak<dyn PeerHandler>>,
     peers: RwLock<HashMap<NodeId, PeerLanes>>,
+    fallbacks: Mutex<HashMap<NodeId, String>>,
 }
 
 impl std::fmt::Debug for GrpcTransport {
@@ -107,6 +108,7 @@ impl GrpcTransport {
             options,
             handler: OnceLock::new(),
             peers: RwLock::default(),
+            fallbacks: Mutex::default(),
         })
     }
 
@@ -125,6 +127,7 @@ impl GrpcTransport {
                 options: self.options.clone(),
                 to: id,
                 address: address.to_string(),
+                other_address: self.fallbacks.lock().get(&id).cloned(),
                 class,
                 lane: lane.clone(),
                 handler: handler.clone(),
@@ -159,6 +162,12 @@ impl PeerTransport for GrpcTransport {
         peers.insert(id, lanes);
     }
 
+    fn set_fallback(&self, id: NodeId, address: &str) {
+        if !self.options.address_overrides.contains_key(&id) {
+            self.fallbacks.lock().insert(id, address.to_owned());
+        }
+    }
+
     fn send(&self, to: NodeId, class: Class, envelope: Envelope) -> Result<(), SendError> {
         let peers = self.peers.read();
         let lanes = peers.get(&to).ok_or(SendError::Unknown)?;
@@ -187,6 +196,8 @@ struct Dialler {
     options: TransportOptions,
     to: NodeId,
     address: String,
+    /// The address to dial next if `address` fails.
+    other_address: Option<String>,
     class: Class,
     lane: Arc<Lane>,
     handler: Weak<dyn PeerHandler>,
@@ -195,7 +206,7 @@ struct Dialler {
 }
 
 impl Dialler {
-    async fn run(self) {
+    async fn run(mut self) {
         let mut pause = RECONNECT_PAUSE_MIN;
         loop {
             match self.exchange().await {
@@ -203,6 +214,9 @@ impl Dialler {
                 Err(problem) => {
                     tracing::debug!(to = %self.to, class = ?self.class, problem, "not connected");
                     pause = (pause * 2).min(RECONNECT_PAUSE_MAX);
+                    if let Some(other) = &mut self.other_address {
+                        std::mem::swap(&mut self.address, other);
+                    }
                 }
             }
             let Some(handler) = self.handler.upgrade() else {

@@ -4,6 +4,7 @@
 //! affects only its own queue, and the sender gets an error immediately.
 
 mod calls;
+mod delivery;
 mod grpc;
 mod requests;
 mod simulated;
@@ -81,6 +82,10 @@ pub trait PeerTransport: Send + Sync + Debug {
     fn start(&self, handler: Weak<dyn PeerHandler>);
     /// Sets or updates a peer's address, as `HOST:PORT`.
     fn set_peer(&self, id: NodeId, address: &str);
+    /// Sets an address to try whenever a peer cannot be reached at the one of a later
+    /// [`PeerTransport::set_peer`].
+    fn set_fallback(&self, _id: NodeId, _address: &str) {}
+
     /// Queues a message. Never blocks.
     fn send(&self, to: NodeId, class: Class, envelope: Envelope) -> Result<(), SendError>;
     /// Whether there is a connection now.

@@ -42,7 +42,7 @@ use crate::consensus::types::{
 const APPENDS_IN_FLIGHT_MAX: usize = 128;
 /// AppendEntries timeout, after which the follower is treated as unreachable.
 const APPEND_TIMEOUT: Duration = Duration::from_millis(2_000);
-/// Bandwidth assumed when extending the timeout for large requests. An entry that can never arrive in time
+/// Disk speed assumed when extending the timeout for large requests. An entry that is never stored in time
 /// would block its range forever.
 const APPEND_BYTES_PER_MILLISECOND: usize = 1 << 10;
 
@@ -108,11 +108,22 @@ impl ReplicationState {
         if previous.is_some_and(|previous| previous.percent == report.percent) {
             return;
         }
+        self.update_majority_memory(&reports);
+    }
+
+    /// Forgets former followers, whose last report would otherwise throttle writes forever.
+    pub(crate) fn retain_reports(&self, is_member: impl Fn(NodeId) -> bool) {
+        let mut reports = self.reports.lock();
+        reports.retain(|node, _| is_member(*node));
+        self.update_majority_memory(&reports);
+    }
+
+    fn update_majority_memory(&self, reports: &BTreeMap<NodeId, FollowerReport>) {
         let mut all: Vec<u32> = reports.values().map(|it| it.percent).collect();
         all.sort_unstable();
         // A majority needs one of two followers, or two of four.
         let needed = all.len().div_ceil(2);
-        let highest = all.get(needed - 1).copied().unwrap_or(0);
+        let highest = all.get(needed.saturating_sub(1)).copied().unwrap_or(0);
         self.majority_memory.store(highest, Ordering::Relaxed);
     }
 
@@ -222,6 +233,19 @@ impl Network {
             .await
     }
 
+    /// Like [`Network::call`], for data: see [`Calls::transfer`].
+    pub(crate) async fn transfer(
+        &self,
+        class: Class,
+        body: Body,
+        timeout: Duration,
+    ) -> Result<Body, CallError> {
+        let to = (self.target, self.generation);
+        self.calls
+            .transfer(to, class, self.range.0, body, timeout)
+            .await
+    }
+
     pub(super) async fn append(
         &self,
         request: AppendEntriesRequest<Consensus>,
@@ -229,7 +253,7 @@ impl Network {
         self.append_within(request, APPEND_TIMEOUT).await
     }
 
-    /// Sends one request. The time to transfer its entries is added to `timeout`.
+    /// Sends one request. The time to store its entries is added to `timeout`.
     async fn append_within(
         &self,
         request: AppendEntriesRequest<Consensus>,
@@ -245,13 +269,16 @@ impl Network {
             .sent_commit_index
             .fetch_max(committed, Ordering::SeqCst);
         let bytes: usize = request.entries.iter().map(|e| e.payload.len()).sum();
-        let transfer_time = Duration::from_millis((bytes / APPEND_BYTES_PER_MILLISECOND) as u64);
+        let write_time = Duration::from_millis((bytes / APPEND_BYTES_PER_MILLISECOND) as u64);
         let body = Body::Append(request);
         let sent_at = tokio::time::Instant::now();
-        match self
-            .call(Class::Consensus, body, timeout + transfer_time)
-            .await
-        {
+        let response = if self.sends_heartbeats {
+            self.call(Class::Consensus, body, timeout).await
+        } else {
+            self.transfer(Class::Consensus, body, timeout + write_time)
+                .await
+        };
+        match response {
             Ok(Body::AppendResponse(response)) => {
                 self.congestion.record(sent_at.elapsed());
                 if bytes > 0 {

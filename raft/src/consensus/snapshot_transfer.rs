@@ -105,7 +105,11 @@ impl OutgoingTransfer<'_> {
             .throttle(self.network.target, chunk.data.len())
             .await;
         let body = Body::Snapshot(Box::new(chunk));
-        match self.network.call(Class::Bulk, body, CHUNK_TIMEOUT).await {
+        match self
+            .network
+            .transfer(Class::Bulk, body, CHUNK_TIMEOUT)
+            .await
+        {
             Ok(Body::SnapshotResponse(response)) => {
                 self.last_response_at = Instant::now();
                 Ok(Some(response))
