@@ -152,11 +152,20 @@ impl Admin {
         options: &KeyspaceOptions,
         maintenance: MaintenanceChange,
     ) -> Result<v1::Keyspace, ClientError> {
-        validate_keyspace_name(name)?;
         options.validate()?;
+        self.create(name, to_wire(options), maintenance).await
+    }
+
+    pub(crate) async fn create(
+        &self,
+        name: &str,
+        options: v1::KeyspaceOptions,
+        maintenance: MaintenanceChange,
+    ) -> Result<v1::Keyspace, ClientError> {
+        validate_keyspace_name(name)?;
         let request = v1::CreateKeyspaceRequest {
             name: name.to_owned(),
-            options: Some(to_wire(options)),
+            options: Some(options),
             split: maintenance
                 .splitting
                 .map_or("", Splitting::as_str)
@@ -559,11 +568,12 @@ impl Admin {
     }
 
     /// Permanently removes a node that holds no replicas. With `force`, removes it even if it does
-    /// not respond; writes that it stored for other nodes (hints) are then lost.
+    /// not respond; its replicas are rebuilt first, and eventual writes that only it has are lost.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; `FIELD_INVALID` reports what the node still holds.
+    /// See [`ClientError`]; `FIELD_INVALID` reports what the node still holds. If its `field` is `force`,
+    /// the rebuild is in progress: repeat the call.
     pub async fn remove_node(&self, node: u64, force: bool) -> Result<(), ClientError> {
         let request = v1::RemoveNodeRequest { node, force };
         let response = self.call(RetryPolicy::Always, request, async |mut admin, request| {

@@ -1,7 +1,8 @@
-//! Changing any of a keyspace's options together, in one request.
+//! Changing any of a keyspace's options together, in one request, and choosing its replication.
 
+use quorate_proto::options::to_wire;
 use quorate_proto::v1;
-use quorate_types::{Splitting, validate_keyspace_name};
+use quorate_types::{KeyspaceOptions, Splitting, validate_keyspace_name};
 
 use crate::admin::{Admin, KeyspaceChange, change_to_wire, require_geography};
 use crate::error::ClientError;
@@ -32,11 +33,52 @@ impl Admin {
         change: KeyspaceChange,
         maintenance: MaintenanceChange,
     ) -> Result<v1::Keyspace, ClientError> {
+        self.alter_keyspace_replicated(name, 0, change, maintenance)
+            .await
+    }
+
+    /// Like [`Admin::create_keyspace_with_defaults`], but ignores `options.replication`. The cluster chooses
+    /// the number of replicas, and raises it as nodes join.
+    ///
+    /// # Errors
+    ///
+    /// As [`Admin::create_keyspace_with_defaults`].
+    pub async fn create_growing_keyspace(
+        &self,
+        name: &str,
+        options: &KeyspaceOptions,
+        maintenance: MaintenanceChange,
+    ) -> Result<v1::Keyspace, ClientError> {
+        options.validate()?;
+        let options = v1::KeyspaceOptions {
+            replication: 0,
+            ..to_wire(options)
+        };
+        self.create(name, options, maintenance).await
+    }
+
+    /// Like [`Admin::alter_keyspace_with`], and also sets the number of replicas per range unless
+    /// `replication` is 0. Replicas are added or removed in the background.
+    ///
+    /// # Errors
+    ///
+    /// As [`Admin::alter_keyspace_with`]; `FIELD_INVALID` if the cluster has too few nodes.
+    pub async fn alter_keyspace_replicated(
+        &self,
+        name: &str,
+        replication: u8,
+        change: KeyspaceChange,
+        maintenance: MaintenanceChange,
+    ) -> Result<v1::Keyspace, ClientError> {
         validate_keyspace_name(name)?;
+        let options = v1::KeyspaceOptions {
+            replication: replication.into(),
+            ..change_to_wire(change)
+        };
         let sets_geography = maintenance.geography.is_some();
         let request = v1::AlterKeyspaceRequest {
             name: name.to_owned(),
-            options: (change != KeyspaceChange::default()).then(|| change_to_wire(change)),
+            options: (options != v1::KeyspaceOptions::default()).then_some(options),
             split: maintenance
                 .splitting
                 .map_or("", Splitting::as_str)

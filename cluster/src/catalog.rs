@@ -5,6 +5,7 @@
 
 pub mod access;
 pub mod colocation;
+pub mod dead_nodes;
 pub mod eviction;
 pub mod history_retention;
 pub mod indexes;
@@ -17,6 +18,7 @@ pub mod placement;
 pub mod regions;
 pub mod replacement;
 pub mod replica_ids;
+pub mod replication;
 pub mod restores;
 pub mod split_policy;
 pub mod splits;
@@ -53,6 +55,10 @@ static NO_MOVES: wire::RangeMoves = wire::RangeMoves {
     current: None,
     leaving: Vec::new(),
     brought: BTreeMap::new(),
+    generation: 0,
+    filling: 0,
+    is_growing: false,
+    absent: Vec::new(),
 };
 
 /// Why a catalog cannot be used or changed.
@@ -119,6 +125,8 @@ pub struct KeyspaceView {
     pub splitting: Splitting,
     /// Whether `splitting` is `auto` although the keyspace's creator did not ask for that.
     pub is_auto_by_default: bool,
+    /// Whether its replication factor grows with the cluster.
+    pub has_automatic_replication: bool,
     /// Keys that are equal up to this separator stay in one range. Empty if unset.
     pub colocation_separator: String,
     /// Its secondary indexes.
@@ -189,6 +197,7 @@ pub struct CatalogView {
     splitting: Vec<RangeId>,
     meta_replicas: Vec<NodeId>,
     nodes: Vec<NodeView>,
+    dead_nodes: Vec<NodeId>,
     access: AccessView,
 }
 
@@ -220,6 +229,7 @@ impl CatalogView {
                 incarnation: keyspace.incarnation,
                 splitting,
                 is_auto_by_default,
+                has_automatic_replication: replication::is_automatic(&wire, keyspace),
                 colocation_separator: keyspace.together.clone(),
                 restore: restores::restore_record(&wire, keyspace.id),
                 ranges: Vec::new(),
@@ -271,20 +281,19 @@ impl CatalogView {
             ranges.map(move |(j, range)| (range, (i, j)))
         });
         let by_range = ranges.map(|(range, at)| (range.id, at)).collect();
-        let is_moving =
-            |moves: &wire::RangeMoves| moves.current.is_some() || !moves.leaving.is_empty();
         let all = || keyspaces.iter().flat_map(KeyspaceView::all_ranges);
         let splitting = all().filter(|range| range.lineage.is_changing());
         let splitting = splitting.map(|range| range.id).collect();
-        let moving = all().filter(|range| is_moving(&range.moves));
+        let moving = all().filter(|range| moves::is_pending(&range.moves));
         let mut moving: Vec<RangeId> = moving.map(|range| range.id).collect();
-        if wire.meta_moves.as_ref().is_some_and(is_moving) {
+        if wire.meta_moves.as_ref().is_some_and(moves::is_pending) {
             moving.push(RangeId::META);
         }
         let meta_replicas = wire.meta_voters.iter().copied().map(NodeId).collect();
         let access = wire.access.as_ref().map(AccessView::new);
         Ok(CatalogView {
             access: access.unwrap_or_default(),
+            dead_nodes: dead_nodes::dead_nodes_in(&wire),
             meta_replicas,
             wire,
             keyspaces,
@@ -355,8 +364,7 @@ impl CatalogView {
         found.is_some_and(|(keyspace, at)| *at < self.keyspaces[*keyspace].ranges.len())
     }
 
-    /// Ranges with a replica move in progress, or with a former replica that is still handing off
-    /// data.
+    /// Ranges with a replica move in progress, or with a replica that is still filling or handing off data.
     pub fn moving(&self) -> &[RangeId] {
         &self.moving
     }
@@ -484,7 +492,7 @@ pub(crate) fn with_ranges(
     if base.keyspaces.iter().any(|k| k.name == name) {
         return Err(CatalogError::KeyspaceExists(name.to_string()));
     }
-    let ring = CatalogView::new(base.clone())?.filtered_ring(|node| !node.draining);
+    let ring = CatalogView::new(base.clone())?.ring_for_new_ranges(options.replication);
     if ring.nodes().len() < usize::from(options.replication) {
         let nodes = ring.nodes().len();
         return Err(CatalogError::TooFewNodes {
@@ -574,6 +582,7 @@ pub(crate) fn remove_keyspace(next: &mut wire::Catalog, id: u32) {
     next.keyspaces.retain(|k| k.id != id);
     next.ranges.retain(|r| r.keyspace != id);
     restores::set_restore_record(next, id, None);
+    replication::forget_keyspace(next, id);
 }
 
 /// The next catalog, with `node` registered as given. `None` if it already is, or was removed.
@@ -651,6 +660,7 @@ pub fn with_node_removed(base: &wire::Catalog, node: NodeId) -> wire::Catalog {
     for existing in next.nodes.iter_mut().filter(|n| n.id == node.0) {
         existing.removed = true;
     }
+    dead_nodes::forget_node(&mut next, node);
     moves::clear_handoffs(&mut next, node);
     replacement::clear_replacement(&mut next, node);
     version::clear_skipped(&mut next, node);

@@ -16,7 +16,7 @@ pub mod node_clock;
 pub mod transport;
 
 pub use catalog::{
-    access, colocation, eviction, history_retention, indexes, keyspace_rules, links, merges,
-    meta_voters, moves, placement, regions, replacement, replica_ids, restores, split_policy,
-    splits, version,
+    access, colocation, dead_nodes, eviction, history_retention, indexes, keyspace_rules, links,
+    merges, meta_voters, moves, placement, regions, replacement, replica_ids, replication,
+    restores, split_policy, splits, version,
 };

@@ -166,6 +166,7 @@ impl Inner {
         timeout: Duration,
     ) -> Result<Response, PeerFailure> {
         let request = EventualRequest {
+            generation: None,
             request: Some(request),
         };
         into_response(to, self.peers.ask(to, range, request, timeout).await?)
@@ -180,7 +181,11 @@ impl Inner {
         timeout: Duration,
     ) -> Result<Response, PeerFailure> {
         let request = Some(request);
-        let data = EventualRequest { request }.encode_to_vec();
+        let data = EventualRequest {
+            generation: None,
+            request,
+        }
+        .encode_to_vec();
         let (transfer, mut offset, mut last) = (self.next_transfer(), 0, None);
         while let Some(chunk) = self.chunk_of(transfer, &data, offset) {
             offset += chunk.data.len() as u64;

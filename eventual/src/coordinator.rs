@@ -214,6 +214,13 @@ impl EventualNode {
         if !inner.log.is_ready() {
             request.await_disk(inner.log.ready()).await?;
         }
+        // The primaries may have changed during these waits. A new one must get the write, here or when it fills.
+        if placement.change.is_pending {
+            placement = inner.placement(request.range)?;
+            is_primary = placement.holders.is_primary(inner.node);
+            targets = inner.targets(&placement.holders);
+            overlap::recount(&mut rungs, &placement)?;
+        }
         // The steps that involve other nodes are boxed, to keep the future of a write of one copy small.
         let mut collected = CollectedState::default();
         if request.must_collect(&rungs) {
@@ -224,7 +231,7 @@ impl EventualNode {
             is_primary = placement.holders.is_primary(inner.node);
             targets = inner.targets(&placement.holders);
         }
-        let required_copies = rungs.iter().map(|rung| rung.required).max().unwrap_or(1);
+        let required_copies = overlap::recount(&mut rungs, &placement)?;
         let writer = LocalWriter {
             inner,
             request,

@@ -114,6 +114,8 @@ pub struct RangePlacement {
     pub incoming: Option<NodeId>,
     /// Former primaries that are still handing over their data.
     pub leaving: Vec<NodeId>,
+    /// The state of its resizes and rebuilds.
+    pub change: QuorumChange,
     /// What happens to concurrent values.
     pub policy: ConflictPolicy,
     /// Whether the range holds counters whose amounts all nodes remove together when they expire.
@@ -132,7 +134,29 @@ pub struct RangePlacement {
     pub merge: Option<Merge>,
 }
 
+/// Changes of a range's primaries in which no leaving node passes its place to a new one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QuorumChange {
+    /// The number of such changes. Replicas are compared only between nodes that agree on it.
+    pub generation: u32,
+    /// The primary that the last change added, until the catalog records that it is filled.
+    pub filling: Option<NodeId>,
+    /// Whether `filling` is an additional primary, and not the replacement of a dead one.
+    pub is_growing: bool,
+    /// Whether any change of the primaries, or its fill or handoff, is in progress.
+    pub is_pending: bool,
+    /// Former primaries that died before their handoff. They perform it when they return.
+    pub absent: Vec<NodeId>,
+    /// The nodes that have been declared dead.
+    pub dead: Vec<NodeId>,
+}
+
 impl RangePlacement {
+    /// Whether a node has left the range, and the catalog has not recorded its handoff.
+    pub(crate) fn owes_handoff(&self, node: NodeId) -> bool {
+        self.leaving.contains(&node) || self.change.absent.contains(&node)
+    }
+
     /// Whether the range is about to be split or merged.
     pub const fn is_ending(&self) -> bool {
         !self.successors.is_empty()

@@ -35,7 +35,7 @@ pub use coordinator::write_observer::WriteObserver;
 pub use coordinator::{SessionDots, WriteRequest, WriteResult, WriteRung};
 pub use dependencies::{
     CommittedState, EventualDependencies, KeysPage, Merge, NoLogs, PeerFailure, Peers, Placements,
-    Proposal, RangeEnd, RangePlacement,
+    Proposal, QuorumChange, RangeEnd, RangePlacement,
 };
 pub use error::{EventualError, REQUEST_ID_REUSED};
 pub use node::{EventualNode, EventualOptions, ResponseCallback, WeakEventualNode};

@@ -26,11 +26,12 @@ pub use node::disks::{DiskFault, MemberStatus};
 pub use node::dispatch::{EventualHandler, EventualResponder, ForwardHandler};
 pub use node::group_failure::GroupFailed;
 pub use node::reconcile::UpdateError;
+pub use node::redundancy::Redundancy;
 pub use node::replace_node::{ReplaceError, ReplaceStep};
 pub use node::status::{DiskSpace, NodeLoad};
 pub use node::{
-    Environment, RANGE_MAX_BYTES_DEFAULT, RANGE_MAX_REQUESTS_DEFAULT, RaftNode, RaftNodeOptions,
-    StartError,
+    Environment, RANGE_MAX_BYTES_DEFAULT, RANGE_MAX_REQUESTS_DEFAULT, REBUILD_AFTER_DEFAULT,
+    RaftNode, RaftNodeOptions, StartError,
 };
 
 /// Exported only for tests, which include openraft's conformance suite.

@@ -221,6 +221,9 @@ impl PageAuth {
 async fn show_metrics(State(shared): State<Shared>) -> impl IntoResponse {
     observe_admission(shared.gateway.admission());
     metrics::gauge!("quorate_catalog_age_seconds").set(shared.gateway.node().catalog_age());
+    let redundancy = shared.gateway.node().redundancy();
+    metrics::gauge!("quorate_ranges_unavailable").set(redundancy.unavailable as f64);
+    metrics::gauge!("quorate_ranges_under_replicated").set(redundancy.under_replicated as f64);
     shared.metrics.run_upkeep();
     (
         [("content-type", METRICS_CONTENT_TYPE)],

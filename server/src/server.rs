@@ -130,6 +130,8 @@ pub struct ServerOptions {
     pub range_max_bytes: u64,
     /// Requests per second above which a range is split, if its keyspace splits automatically.
     pub range_max_requests: u64,
+    /// How long a node must be unreachable before its replicas are rebuilt. Zero: never.
+    pub rebuild_after: Duration,
     /// Maximum total size of in-flight requests.
     pub in_flight_max_bytes: u64,
     /// Selects the requests to record in the audit log.
@@ -678,6 +680,7 @@ fn raft_options(options: &ServerOptions) -> RaftNodeOptions {
         region_bytes_per_second: options.region_bytes_per_second,
         range_max_bytes: options.range_max_bytes,
         range_max_requests: options.range_max_requests,
+        rebuild_after: options.rebuild_after,
         bootstrap,
         join,
         heartbeat_ms: (election / 5).max(10),

@@ -13,6 +13,7 @@ use crate::catalog::colocation::set_colocation;
 use crate::catalog::eviction::set_eviction;
 use crate::catalog::indexes::check_index;
 use crate::catalog::regions::{place_new_keyspace, set_geography};
+use crate::catalog::replication::{choose_replication, set_automatic};
 use crate::catalog::split_policy::{QUOTA_MERGE_RANGES_MAX, set_default_policy};
 use crate::catalog::splits::{fixed_ranges_reason, has_quota, set_splitting, unsupported_reason};
 use crate::catalog::{CatalogError, CatalogView, KeyspaceView, links, with_keyspace, with_options};
@@ -28,6 +29,8 @@ pub struct Settings<'a> {
     pub together: Option<&'a str>,
     /// The eviction threshold in bytes.
     pub evict_above_bytes: Option<u64>,
+    /// Whether the request names a replication factor, which then does not grow with the cluster.
+    pub chooses_replication: bool,
 }
 
 /// The next catalog, with a keyspace that a client creates.
@@ -42,6 +45,7 @@ pub fn with_keyspace_created(
 ) -> Result<wire::Catalog, CatalogError> {
     let mut next = with_keyspace(base, name, options)?;
     set_default_policy(&mut next, name, options);
+    set_automatic(&mut next, name, !settings.chooses_replication)?;
     apply_and_check(&mut next, name, settings, &[])?;
     if settings.geography.is_some() {
         place_new_keyspace(&mut next, name)?;
@@ -63,6 +67,10 @@ pub fn with_keyspace_altered(
     links::check_options(base, name, options)?;
     let mut next = with_options(base, name, options)?;
     apply_and_check(&mut next, name, settings, &violations_in(base, name)?)?;
+    if settings.chooses_replication {
+        choose_replication(base, &mut next, name)
+            .map_err(CatalogError::for_field("options.replication"))?;
+    }
     Ok(next)
 }
 

@@ -23,6 +23,7 @@ use quorate_proto::internal as wire;
 use quorate_proto::internal::{CatalogRange, FormerRange, RangeMerge};
 use quorate_types::{KeyInterval, KeyspaceOptions, Mode, NodeId, RangeId};
 
+use crate::catalog::moves::is_pending;
 use crate::catalog::splits::{
     check_can_split_or_merge, check_no_pending_move, check_not_changing, fixed_ranges_reason,
     refused, truncate_ancestors, unsupported_error, unsupported_reason,
@@ -85,6 +86,16 @@ pub fn with_merge(
     for range in [left, right] {
         check_not_changing(base, RangeId(range.id))?;
         check_no_pending_move(range)?;
+        if let Some(node) = range.moves.as_ref().and_then(|moves| moves.absent.first()) {
+            return Err(refused(format!(
+                "node {node} may hold writes of these ranges; start it, or remove it"
+            )));
+        }
+    }
+    if left.replicas.len() != right.replicas.len() {
+        return Err(refused(
+            "the keyspace's replication is changing; retry when that has finished",
+        ));
     }
     let number = next.epoch;
     for range in next.ranges.iter_mut().filter(|one| pair.contains(&one.id)) {
@@ -315,7 +326,7 @@ pub(crate) fn is_aligning_move(
 impl RangeView {
     /// Whether the range has no replica move or handoff in progress.
     pub fn has_no_pending_move(&self) -> bool {
-        self.moves.current.is_none() && self.moves.leaving.is_empty()
+        !is_pending(&self.moves)
     }
 
     /// Whether `ancestor` is this range or a recorded ancestor, even one that held only neighbouring

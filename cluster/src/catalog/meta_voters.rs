@@ -1,79 +1,77 @@
-//! Changes of the number of voters of the meta range.
+//! The number of voters of the meta range.
 //!
-//! A cluster that is bootstrapped with five or more nodes has five meta voters. If a drain leaves too few
-//! nodes for them, the drained node's voter is removed instead of moved. Voters are added again when nodes
-//! return. Both changes are [moves](super::moves) with [`NO_NODE`] at one end.
+//! It grows to three and to five with the cluster, but stays at three if five would not survive what a
+//! keyspace must survive. If no node can take a drained node's voter, that voter is removed.
 
 use quorate_proto::internal as wire;
 use quorate_types::{NodeId, RangeId};
 
-use crate::catalog::moves::NO_NODE;
-use crate::catalog::version::{SCALE_DOWN_VERSION, require_version};
-use crate::catalog::{CatalogError, CatalogView, next_epoch};
+use crate::catalog::CatalogView;
+use crate::catalog::version::{REPLICATION_VERSION, SCALE_DOWN_VERSION, version_of};
 
-/// Setting: the number of voters before the first was removed.
+/// Setting, used before [`REPLICATION_VERSION`]: the number of voters before the first was removed.
 const SETTING_WANTED: &str = "meta-voters-wanted";
-/// Voters are not removed below this number, which survives the loss of one node.
-const VOTERS_MIN: usize = 3;
+/// The numbers of voters that survive the loss of one node, and of two.
+const VOTERS_FEW: usize = 3;
+const VOTERS_MAX: usize = 5;
 
 impl CatalogView {
     /// Whether the meta voter on `node` may be removed, because no other node could take it.
     pub fn can_remove_meta_voter(&self, node: NodeId) -> bool {
         let voters = self.replicas(RangeId::META);
-        let others = self.nodes().iter().filter(|other| other.id != node);
-        let staying = others.filter(|other| !other.removed && !other.draining);
-        let staying: Vec<NodeId> = staying.map(|other| other.id).collect();
-        self.cluster_version() >= SCALE_DOWN_VERSION
-            // With fewer voters, one region could hold half of them.
-            && !self.has_regions()
+        let staying = self
+            .staying_nodes()
+            .filter(|other| other.id != node)
+            .count();
+        let is_supported = self.cluster_version() >= REPLICATION_VERSION
+            || self.cluster_version() >= SCALE_DOWN_VERSION
+                && !self.has_regions()
+                && staying >= VOTERS_FEW;
+        let can_take = |other| {
+            !voters.contains(&other) && self.keeps_survival_goal(RangeId::META, node, other)
+        };
+        is_supported
             && voters.contains(&node)
-            && staying.len() >= VOTERS_MIN
-            && staying.iter().all(|other| voters.contains(other))
+            && voters.len() > staying.clamp(1, VOTERS_FEW)
+            && !self.available_nodes().any(|other| can_take(other.id))
     }
 
-    /// Whether the meta range has fewer voters than it had before a drain.
-    pub fn lacks_meta_voters(&self) -> bool {
-        let wanted = self.wire().settings.get(SETTING_WANTED);
-        let wanted = wanted.and_then(|wanted| wanted.parse::<usize>().ok());
-        wanted.is_some_and(|wanted| self.replicas(RangeId::META).len() < wanted)
+    pub(crate) fn wanted_meta_voters(&self) -> usize {
+        let (voters, nodes) = (
+            self.replicas(RangeId::META).len(),
+            self.available_nodes().count(),
+        );
+        if self.cluster_version() < REPLICATION_VERSION {
+            let wanted = self
+                .wire()
+                .settings
+                .get(SETTING_WANTED)
+                .and_then(|it| it.parse::<usize>().ok());
+            return voters.max(wanted.unwrap_or(0).min(nodes));
+        }
+        let wanted = voters.max(match nodes {
+            VOTERS_MAX.. => VOTERS_MAX,
+            VOTERS_FEW.. => VOTERS_FEW,
+            _ => 0,
+        });
+        let survives = |count| {
+            self.least_crowding_of(RangeId::META, count)
+                .survival_violations
+                == 0
+        };
+        if wanted > VOTERS_FEW && !survives(wanted) && survives(VOTERS_FEW) {
+            return VOTERS_FEW;
+        }
+        wanted
     }
 }
 
-/// The next catalog, which starts to remove the meta voter on `from` or to add one on `to`. The other
-/// argument is [`NO_NODE`].
-///
-/// # Errors
-/// [`CatalogError::Refused`] if the change is not needed, or another is in progress.
-pub(crate) fn with_voter_change(
-    base: &wire::Catalog,
-    from: NodeId,
-    to: NodeId,
-) -> Result<wire::Catalog, CatalogError> {
-    require_version(base, SCALE_DOWN_VERSION, "resizing the meta range")?;
-    let view = CatalogView::new(base.clone())?;
-    let is_needed = if to == NO_NODE {
-        view.can_remove_meta_voter(from)
-    } else {
-        let is_open = view.node(to).is_some_and(|it| !it.removed && !it.draining);
-        is_open && view.lacks_meta_voters() && view.replica_role(RangeId::META, to).is_none()
-    };
-    if !is_needed || view.moving().contains(&RangeId::META) {
-        let reason = "the voters of the meta range cannot change now";
-        return Err(CatalogError::Refused(reason.to_owned()));
+/// Records the number of voters before one is removed, if the cluster version restores only that number.
+pub(crate) fn remember_voters(next: &mut wire::Catalog) {
+    if version_of(next) < REPLICATION_VERSION {
+        let voters = next.meta_voters.len().to_string();
+        next.settings
+            .entry(SETTING_WANTED.to_owned())
+            .or_insert(voters);
     }
-    let mut next = next_epoch(base);
-    let wanted = next.settings.entry(SETTING_WANTED.to_owned());
-    wanted.or_insert_with(|| base.meta_voters.len().to_string());
-    let moves = next.meta_moves.get_or_insert_default();
-    moves.count += 1;
-    moves.current = Some(wire::RangeMove {
-        number: moves.count,
-        from: from.0,
-        to: to.0,
-        term: 0,
-    });
-    if to != NO_NODE {
-        moves.brought.insert(to.0, moves.count);
-    }
-    Ok(next)
 }

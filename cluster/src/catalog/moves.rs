@@ -12,18 +12,18 @@
 
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{CatalogNode, RangeMove, RangeMoves};
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{Mode, NodeId, RangeId};
 
 use crate::catalog::placement::ranges_on_node;
 use crate::catalog::version::{ClusterVersion, require_version, version_of};
 use crate::catalog::{CatalogError, CatalogView, next_epoch};
-use crate::catalog::{merges, splits};
+use crate::catalog::{dead_nodes, merges, splits};
 
 /// From this cluster version on, all nodes support replica moves.
 pub const MOVES_VERSION: ClusterVersion = ClusterVersion(2);
 
 /// The source of a move that only adds a replica, or the target of one that only removes a replica. See
-/// [`super::meta_voters`].
+/// [`super::replication`].
 pub const NO_NODE: NodeId = NodeId(0);
 
 /// A range's replicas and move state, in a catalog that is being changed.
@@ -64,6 +64,11 @@ impl CatalogView {
         self.node(node).is_some_and(|known| known.draining) && ranges_on_node(self, node).is_empty()
     }
 
+    /// Whether a node has a role in a range, or has yet to hand off what it held when it died.
+    pub fn has_data_on(&self, range: RangeId, node: NodeId) -> bool {
+        self.replica_role(range, node).is_some() || self.moves(range).absent.contains(&node.0)
+    }
+
     /// A node's role in a range, or `None` if it has none.
     pub fn replica_role(&self, range: RangeId, node: NodeId) -> Option<ReplicaRole> {
         let moves = self.moves(range);
@@ -78,6 +83,36 @@ impl CatalogView {
                 .then_some(ReplicaRole::Outgoing)
         }
     }
+}
+
+/// Whether a move, or the fill or handoff that follows it, is in progress.
+pub(crate) fn is_pending(moves: &RangeMoves) -> bool {
+    moves.current.is_some() || !moves.leaving.is_empty() || moves.filling != NO_NODE.0
+}
+
+/// Rejects a change of a range whose last move [`is_pending`].
+pub(crate) fn check_not_pending(range: RangeId, moves: &RangeMoves) -> Result<(), CatalogError> {
+    Err(refused(match (moves.current, moves.leaving.first()) {
+        _ if !is_pending(moves) => return Ok(()),
+        (Some(RangeMove { from, to, .. }), _) if ![from, to].contains(&NO_NODE.0) => {
+            format!("range {range} is moving from node {from} to node {to}; wait for it to finish")
+        }
+        (_, Some(node)) => format!("node {node} is still handing off its data of range {range}"),
+        (_, None) => format!("the replicas of range {range} are changing; wait for that to finish"),
+    }))
+}
+
+/// The mode of a range's keyspace. `None` for the meta range.
+fn mode_of(catalog: &wire::Catalog, range: RangeId) -> Option<Mode> {
+    keyspace_mode(
+        &catalog.keyspaces,
+        catalog.ranges.iter().find(|it| it.id == range.0)?.keyspace,
+    )
+}
+
+pub(crate) fn keyspace_mode(keyspaces: &[wire::CatalogKeyspace], id: u32) -> Option<Mode> {
+    let keyspace = keyspaces.iter().find(|it| it.id == id)?;
+    keyspace.options.as_ref()?.mode.parse().ok()
 }
 
 /// Moves may start only once every node supports them.
@@ -123,6 +158,7 @@ fn active_node_mut(
 /// Records that a node has nothing left to hand off.
 fn clear_handoff(moves: &mut RangeMoves, node: NodeId) {
     moves.leaving.retain(|left| *left != node.0);
+    moves.absent.retain(|left| *left != node.0);
     moves.brought.remove(&node.0);
 }
 
@@ -136,13 +172,26 @@ pub fn with_move(
     from: NodeId,
     to: NodeId,
 ) -> Result<wire::Catalog, CatalogError> {
+    if [from, to].contains(&NO_NODE) {
+        return Err(refused(format!("node {NO_NODE} does not exist")));
+    }
+    with_replica_change(base, range, from, to)
+}
+
+/// Like [`with_move`], but either node may be [`NO_NODE`].
+pub(crate) fn with_replica_change(
+    base: &wire::Catalog,
+    range: RangeId,
+    from: NodeId,
+    to: NodeId,
+) -> Result<wire::Catalog, CatalogError> {
     require_moves_version(base)?;
     if !merges::is_aligning_move(base, range, from, to) {
         splits::check_not_changing(base, range)?;
         check_survival_goal(base, range, from, to)?;
     }
     let mut next = next_epoch(base);
-    if active_node_mut(&mut next, to)?.draining {
+    if to != NO_NODE && active_node_mut(&mut next, to)?.draining {
         let reason = format!(
             "node {to} is being drained; cancel that with `quorate node drain {to} --cancel`"
         );
@@ -151,20 +200,17 @@ pub fn with_move(
     let range_replicas = range_replicas(&mut next, range)
         .ok_or_else(|| refused(format!("range {range} does not exist")))?;
     let moves = range_replicas.moves;
-    if let Some(current) = &moves.current {
-        let (from, to) = (current.from, current.to);
-        let reason =
-            format!("range {range} is moving from node {from} to node {to}; wait for it to finish");
-        return Err(refused(reason));
+    if !dead_nodes::may_skip_fill(base, moves, from) {
+        check_not_pending(range, moves)?;
     }
-    if !range_replicas.replicas.contains(&from.0) {
+    if from != NO_NODE && !range_replicas.replicas.contains(&from.0) {
         return Err(refused(format!("node {from} does not hold range {range}")));
     }
     if range_replicas.replicas.contains(&to.0) {
         return Err(refused(format!("node {to} already holds range {range}")));
     }
-    if let Some(leaving) = moves.leaving.first() {
-        let reason = format!("node {leaving} is still handing off its data of range {range}");
+    if moves.absent.contains(&to.0) {
+        let reason = format!("node {to} is still handing off its data of range {range}");
         return Err(refused(reason));
     }
     moves.count += 1;
@@ -173,8 +219,11 @@ pub fn with_move(
         from: from.0,
         to: to.0,
         term: 0,
+        awaits_copy: from == NO_NODE && mode_of(base, range) == Some(Mode::Eventual),
     });
-    moves.brought.insert(to.0, moves.count);
+    if to != NO_NODE {
+        moves.brought.insert(to.0, moves.count);
+    }
     Ok(next)
 }
 
@@ -229,6 +278,18 @@ pub fn with_move_ended(
     if current.from != NO_NODE.0 {
         moves.leaving.push(current.from);
     }
+    if moves.filling == current.from {
+        (moves.filling, moves.is_growing) = (NO_NODE.0, false);
+    }
+    if [current.from, current.to].contains(&NO_NODE.0)
+        && mode_of(base, range).is_some_and(|mode| mode != Mode::Strong)
+    {
+        moves.generation += 1;
+        if current.to != NO_NODE.0 {
+            (moves.filling, moves.is_growing) = (current.to, true);
+        }
+    }
+    dead_nodes::postpone_handoffs(&mut next);
     Ok(next)
 }
 
@@ -250,6 +311,7 @@ pub(crate) fn after_moves(base: &wire::Catalog) -> wire::Catalog {
     for (replicas, moves) in ranges.chain([(&mut settled.meta_voters, &mut settled.meta_moves)]) {
         let Some(moves) = moves else { continue };
         moves.leaving.clear();
+        moves.absent.clear();
         if let Some(current) = moves.current.take() {
             apply_move(replicas, current);
         }
@@ -257,21 +319,53 @@ pub(crate) fn after_moves(base: &wire::Catalog) -> wire::Catalog {
     settled
 }
 
-/// The next catalog, where a leaving node has finished its handoff for a range.
+/// The next catalog, where a node has finished its handoff for a range.
 ///
 /// # Errors
-/// [`CatalogError::Refused`]: the node is not leaving the range.
+/// [`CatalogError::Refused`]: the range does not wait for the node.
 pub fn with_handoff_finished(
     base: &wire::Catalog,
     range: RangeId,
     node: NodeId,
 ) -> Result<wire::Catalog, CatalogError> {
     let mut next = next_epoch(base);
-    let found = range_replicas(&mut next, range);
-    let Some(found) = found.filter(|found| found.moves.leaving.contains(&node.0)) else {
-        return Err(refused("the node is not leaving the range"));
-    };
-    clear_handoff(found.moves, node);
+    match range_replicas(&mut next, range).map(|found| found.moves) {
+        Some(moves) if owes_handoff(moves, node) => clear_handoff(moves, node),
+        Some(_) | None => return Err(refused("the node is not leaving the range")),
+    }
+    Ok(next)
+}
+
+/// Whether a node has left a range and not yet handed off its data.
+pub fn owes_handoff(moves: &RangeMoves, node: NodeId) -> bool {
+    moves.leaving.contains(&node.0) || moves.absent.contains(&node.0)
+}
+
+/// The next catalog, where a range's move no longer waits for its target's first copy.
+pub fn with_copy_finished(base: &wire::Catalog, range: RangeId) -> wire::Catalog {
+    let mut next = next_epoch(base);
+    if let Some(current) = range_replicas(&mut next, range).and_then(|it| it.moves.current.as_mut())
+    {
+        current.awaits_copy = false;
+    }
+    next
+}
+
+/// The next catalog, where a node has filled its new replica of a range.
+///
+/// # Errors
+/// [`CatalogError::Refused`]: the range does not wait for the node.
+pub fn with_fill_finished(
+    base: &wire::Catalog,
+    range: RangeId,
+    node: NodeId,
+) -> Result<wire::Catalog, CatalogError> {
+    let mut next = next_epoch(base);
+    let found = range_replicas(&mut next, range).filter(|it| it.moves.filling == node.0);
+    let moves = found
+        .ok_or_else(|| refused("the node is not filling the range"))?
+        .moves;
+    (moves.filling, moves.is_growing) = (NO_NODE.0, false);
     Ok(next)
 }
 
@@ -280,8 +374,11 @@ pub(crate) fn clear_handoffs(catalog: &mut wire::Catalog, node: NodeId) {
     let ranges = catalog.ranges.iter_mut().map(|range| &mut range.moves);
     let all = ranges.chain([&mut catalog.meta_moves]);
     for moves in all.flatten() {
-        if moves.leaving.contains(&node.0) {
+        if owes_handoff(moves, node) {
             clear_handoff(moves, node);
+        }
+        if moves.filling == node.0 {
+            (moves.filling, moves.is_growing) = (NO_NODE.0, false);
         }
     }
 }

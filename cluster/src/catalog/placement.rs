@@ -1,12 +1,14 @@
 //! Plans replica moves from the catalog and the costs of ranges. No I/O.
 
+mod repair;
+
 use std::collections::BTreeMap;
 
 use quorate_proto::internal as wire;
 use quorate_types::{NodeId, RangeId};
 
-use crate::catalog::meta_voters::with_voter_change;
-use crate::catalog::moves::{NO_NODE, after_moves, with_move};
+use crate::catalog::meta_voters::remember_voters;
+use crate::catalog::moves::{NO_NODE, after_moves, is_pending, with_replica_change};
 use crate::catalog::{CatalogError, CatalogView, NodeView};
 
 /// Maximum number of concurrent moves to or from one node.
@@ -72,10 +74,11 @@ impl PlannedMove {
     /// # Errors
     /// [`CatalogError::Refused`] explains why it cannot start.
     pub fn start(&self, base: &wire::Catalog) -> Result<wire::Catalog, CatalogError> {
-        if self.range == RangeId::META && [self.from, self.to].contains(&NO_NODE) {
-            return with_voter_change(base, self.from, self.to);
+        let mut next = with_replica_change(base, self.range, self.from, self.to)?;
+        if self.range == RangeId::META && self.to == NO_NODE {
+            remember_voters(&mut next);
         }
-        with_move(base, self.range, self.from, self.to)
+        Ok(next)
     }
 }
 
@@ -140,6 +143,14 @@ impl<'a> Placement<'a> {
         (self.load(node.id) * 1_000.0 / f64::from(node.weight.max(1))) as u64
     }
 
+    /// The nodes that could take a range's replica that leaves `from`.
+    fn candidates(&self, range: RangeId, from: NodeId) -> impl Iterator<Item = &NodeView> {
+        self.view.available_nodes().filter(move |node| {
+            !self.view.has_data_on(range, node.id)
+                && self.view.keeps_survival_goal(range, from, node.id)
+        })
+    }
+
     /// Picks the target for a range's replica that leaves `from`, among the nodes that satisfy
     /// `is_eligible` and keep the survival goal. Prefers the best spread over regions and zones, then the
     /// lowest load.
@@ -149,13 +160,9 @@ impl<'a> Placement<'a> {
         from: NodeId,
         is_eligible: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
-        let (holders, moves) = (self.view.replicas(range), self.view.moves(range));
-        let accepts_replica = |node: &&NodeView| {
-            let has_no_replica = !holders.contains(&node.id) && !moves.leaving.contains(&node.id.0);
-            let is_open = has_no_replica && !node.removed && !node.draining;
-            is_open && is_eligible(node.id) && self.view.keeps_survival_goal(range, from, node.id)
-        };
-        let candidates = self.view.nodes().iter().filter(accepts_replica);
+        let candidates = self
+            .candidates(range, from)
+            .filter(|node| is_eligible(node.id));
         let best = candidates.min_by_key(|node| {
             let crowding = self.view.crowding(range, Some((from, node.id)));
             (crowding, self.weighted_load(node), node.id)
@@ -165,7 +172,7 @@ impl<'a> Placement<'a> {
 }
 
 /// All ranges, with the meta range last because everything else depends on it.
-fn all_ranges(view: &CatalogView) -> Vec<RangeId> {
+pub fn all_ranges(view: &CatalogView) -> Vec<RangeId> {
     let keyspaces = view.keyspaces().iter();
     let ranges = keyspaces.flat_map(|keyspace| keyspace.ranges.iter().map(|range| range.id));
     ranges.chain([RangeId::META]).collect()
@@ -185,44 +192,49 @@ pub fn ranges_on_node(view: &CatalogView, node: NodeId) -> Vec<RangeId> {
 pub fn check_drainable(base: &wire::Catalog, node: NodeId) -> Result<(), CatalogError> {
     let view = CatalogView::new(after_moves(base))?;
     let placement = Placement::new(&view);
+    let remaining = view.staying_nodes().filter(|it| it.id != node).count();
     let is_stuck = |range: &RangeId| {
-        let is_removable = *range == RangeId::META && view.can_remove_meta_voter(node);
-        !is_removable && placement.target(*range, node, |_| true).is_none()
+        let needs_target =
+            view.replicas(*range).contains(&node) && !view.can_remove_replica(*range, node);
+        *range != RangeId::META && view.wanted_replicas(*range) > remaining
+            || needs_target && placement.target(*range, node, |_| true).is_none()
     };
-    let Some(range) = ranges_on_node(&view, node).into_iter().find(is_stuck) else {
+    let Some(range) = all_ranges(&view).into_iter().find(is_stuck) else {
         return Ok(());
     };
     let keyspace = view.range(range).map_or("(meta)", |(one, _)| &one.name);
+    let alternative = view.range(range).map_or_else(String::new, |_| {
+        format!(", or lower that with `quorate keyspace alter {keyspace} --replication N`")
+    });
     Err(CatalogError::Refused(format!(
         "range {range} of keyspace {keyspace} has {} replica(s), and no other node can take one; add a node \
-         first",
-        view.replicas(range).len()
+         first{alternative}",
+        view.wanted_replicas(range)
     )))
 }
 
-/// The moves to start now. In order of priority: drain nodes, restore the meta range's voters, spread
+/// The moves to start now. In order of priority: rebuild and resize ranges, drain nodes, spread
 /// ranges over regions and zones, and balance load. `is_alive` reports whether a node is reachable.
 pub fn plan_moves(
     view: &CatalogView,
     costs: &Costs,
     is_alive: impl Fn(NodeId) -> bool,
 ) -> Vec<PlannedMove> {
+    // A replacement needs its ranges to stay where they are.
+    let is_replaced = |node: NodeId| {
+        view.replacement_of(node).is_some() && !is_alive(node) && !view.is_dead(node)
+    };
+    let is_replacing = view.nodes().iter().any(|node| is_replaced(node.id));
+    let for_repair = Placement::with_costs(view, costs).moves_for_repair(&is_alive);
+    if !for_repair.is_empty() && !is_replacing {
+        return for_repair;
+    }
     let is_draining = |node: &NodeView| node.draining && !node.removed && !view.is_drained(node.id);
     if view.nodes().iter().any(is_draining) {
         return moves_for_drain(view, costs, is_alive);
     }
-    // A replacement needs its ranges to stay where they are.
-    let is_replaced =
-        |node: &NodeView| view.replacement_of(node.id).is_some() && !is_alive(node.id);
-    if view.nodes().iter().any(is_replaced) {
+    if is_replacing {
         return Vec::new();
-    }
-    let (range, from) = (RangeId::META, NO_NODE);
-    if view.lacks_meta_voters()
-        && can_rebalance(view, range, &is_alive)
-        && let Some(to) = Placement::with_costs(view, costs).target(range, from, &is_alive)
-    {
-        return vec![PlannedMove { range, from, to }];
     }
     let for_spread = moves_for_spread(view, costs, &is_alive);
     if for_spread.is_empty() {
@@ -248,7 +260,8 @@ fn moves_for_spread(
         keyspaces.map(|keyspace| Vec::from_iter(keyspace.ranges.iter().map(|range| range.id)));
     let mut loads = Placement::with_costs(view, costs);
     let mut planned = Vec::new();
-    for ranges in has_regions
+    let spreads_meta = has_regions || view.geography(RangeId::META).survive.is_some();
+    for ranges in spreads_meta
         .then(|| vec![RangeId::META])
         .into_iter()
         .chain(keyspace_ranges)
@@ -288,7 +301,7 @@ fn is_busy(view: &CatalogView, range: RangeId) -> bool {
     let splits = view
         .range(range)
         .is_some_and(|(_, range)| range.lineage.is_changing());
-    splits || moves.current.is_some() || !moves.leaving.is_empty()
+    splits || is_pending(moves)
 }
 
 /// Whether an optional move may start. With a replica down, its handoff could not finish, and its target
@@ -304,11 +317,7 @@ fn moves_for_balance(
     is_alive: impl Fn(NodeId) -> bool,
 ) -> Vec<PlannedMove> {
     let mut loads = Placement::with_costs(view, costs);
-    let present: Vec<&NodeView> = view
-        .nodes()
-        .iter()
-        .filter(|node| !node.removed && !node.draining)
-        .collect();
+    let present: Vec<&NodeView> = view.available_nodes().collect();
     let weights: f64 = present.iter().map(|node| f64::from(node.weight)).sum();
     let all: f64 = present.iter().map(|node| loads.load(node.id)).sum();
     let share = |node: &NodeView| all * f64::from(node.weight) / weights.max(1.0);
@@ -437,7 +446,7 @@ mod tests {
         assert!(planned.iter().all(|one| one.range != RangeId::META));
         let mut next = drained;
         for one in &planned {
-            next = with_move(&next, one.range, one.from, one.to).unwrap();
+            next = with_replica_change(&next, one.range, one.from, one.to).unwrap();
         }
         let view = CatalogView::new(next).unwrap();
         assert_eq!(plan_moves(&view, &EQUAL_COSTS, |_| true), []);
@@ -588,7 +597,7 @@ mod tests {
     #[test]
     fn any_node_can_be_drained_at_each_step_of_a_move() {
         let range = RangeId(2);
-        let moving = with_move(&after_join(), range, NodeId(2), NodeId(4)).unwrap();
+        let moving = with_replica_change(&after_join(), range, NodeId(2), NodeId(4)).unwrap();
         let handing_off = with_move_ended(&moving, range, (1, 0), true).unwrap();
         for base in [moving, handing_off] {
             for node in (1..=4).map(NodeId) {

@@ -9,6 +9,7 @@ use quorate_proto::{internal as wire, v1};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{Api, Mode, NodeId, RangeId, Survive, format_duration};
 
+use crate::catalog::moves::NO_NODE;
 use crate::catalog::replica_ids::replica_id_in;
 use crate::catalog::version::{REGIONS_VERSION, bootstrap_version, require_version, version_of};
 use crate::catalog::{CatalogError, CatalogView, KeyspaceView, NodeView, keyspace_mut};
@@ -26,14 +27,22 @@ pub struct Geography {
     pub lease_reads: Option<Duration>,
 }
 
-/// The policy of the meta range.
-static DEFAULT_GEOGRAPHY: Geography = Geography {
-    survive: None,
-    leaders: String::new(),
-    lease_reads: None,
-};
+/// The possible policies of the meta range.
+static NO_GOAL: Geography = Geography::surviving(None);
+static GOALS_STRONGEST_FIRST: [Geography; 2] = [
+    Geography::surviving(Some(Survive::Region)),
+    Geography::surviving(Some(Survive::Zone)),
+];
 
 impl Geography {
+    const fn surviving(survive: Option<Survive>) -> Geography {
+        Geography {
+            survive,
+            leaders: String::new(),
+            lease_reads: None,
+        }
+    }
+
     pub(crate) fn from_keyspace(keyspace: &wire::CatalogKeyspace) -> Geography {
         let stored = keyspace.geography.clone().unwrap_or_default();
         let bound = Duration::from_millis(stored.lease_reads_ms().into());
@@ -139,10 +148,20 @@ impl CatalogView {
         self.node(node).map_or("", |node| &node.region)
     }
 
-    /// The placement policy of a range's keyspace.
+    /// The placement policy of a range's keyspace. The meta range has the strongest survival goal of all.
     pub fn geography(&self, range: RangeId) -> &Geography {
-        let found = self.range(range);
-        found.map_or(&DEFAULT_GEOGRAPHY, |(keyspace, _)| &keyspace.geography)
+        if let Some((keyspace, _)) = self.range(range) {
+            return &keyspace.geography;
+        }
+        let is_used = |goal: &&Geography| {
+            self.keyspaces()
+                .iter()
+                .any(|it| it.geography.survive == goal.survive)
+        };
+        GOALS_STRONGEST_FIRST
+            .iter()
+            .find(is_used)
+            .unwrap_or(&NO_GOAL)
     }
 
     /// The crowding of a range's replicas, now or after the move `moved` (from, to).
@@ -152,14 +171,28 @@ impl CatalogView {
             Some((from, to)) if from == *node => to,
             Some(_) | None => *node,
         });
-        let nodes: Vec<&NodeView> = after.filter_map(|node| self.node(node)).collect();
-        self.geography(range).crowding(&nodes, holders.len())
+        let added = moved.filter(|(from, _)| *from == NO_NODE).map(|(_, to)| to);
+        let nodes: Vec<&NodeView> = after
+            .chain(added)
+            .filter_map(|node| self.node(node))
+            .collect();
+        let is_resized = nodes.len() != holders.len();
+        let replication = if is_resized {
+            self.wanted_replicas(range)
+        } else {
+            holders.len()
+        };
+        self.geography(range).crowding(&nodes, replication)
     }
 
-    /// Whether a range would meet its survival goal at least as well after a replica move.
+    /// Whether a range would meet its survival goal at least as well after a replica move. A replica anywhere is
+    /// better than a dead one, and a resize is judged by its last step.
     pub fn keeps_survival_goal(&self, range: RangeId, from: NodeId, to: NodeId) -> bool {
         let violations = |moved| self.crowding(range, moved).survival_violations;
-        self.geography(range).survive.is_none() || violations(Some((from, to))) <= violations(None)
+        self.geography(range).survive.is_none()
+            || self.is_dead(from)
+            || [from, to].contains(&NO_NODE)
+            || violations(Some((from, to))) <= violations(None)
     }
 
     /// The parts of a keyspace's policy that the current nodes cannot satisfy, each with its option.
@@ -171,9 +204,12 @@ impl CatalogView {
 
     /// The best crowding that the available nodes allow for a range, and so for its whole keyspace.
     pub fn least_crowding(&self, range: RangeId) -> Crowding {
-        let (geography, replication) = (self.geography(range), self.replicas(range).len());
-        let accepts_replicas = |node: &&NodeView| !node.removed && !node.draining;
-        let nodes = self.nodes().iter().filter(accepts_replicas).collect();
+        self.least_crowding_of(range, self.replicas(range).len())
+    }
+
+    /// Like [`CatalogView::least_crowding`], for another number of replicas.
+    pub(crate) fn least_crowding_of(&self, range: RangeId, replication: usize) -> Crowding {
+        let (geography, nodes) = (self.geography(range), self.staying_nodes().collect());
         geography.crowding(&geography.choose(nodes, replication), replication)
     }
 }
@@ -188,7 +224,10 @@ pub fn for_cluster_version(base: &wire::Catalog, node: &wire::CatalogNode) -> wi
     node
 }
 
-fn keyspace_of<'a>(view: &'a CatalogView, name: &str) -> Result<&'a KeyspaceView, CatalogError> {
+pub(crate) fn keyspace_of<'a>(
+    view: &'a CatalogView,
+    name: &str,
+) -> Result<&'a KeyspaceView, CatalogError> {
     let found = view.keyspace(name);
     found.ok_or_else(|| CatalogError::KeyspaceMissing(name.to_owned()))
 }
@@ -203,8 +242,9 @@ pub fn place_new_keyspace(next: &mut wire::Catalog, name: &str) -> Result<(), Ca
         return Ok(());
     }
     let view = CatalogView::new(next.clone())?;
-    let (keyspace, ring) = (keyspace_of(&view, name)?, view.ring());
+    let keyspace = keyspace_of(&view, name)?;
     let replication = keyspace.options.replication;
+    let ring = view.ring_for_new_ranges(replication);
     for range in next
         .ranges
         .iter_mut()
@@ -212,7 +252,7 @@ pub fn place_new_keyspace(next: &mut wire::Catalog, name: &str) -> Result<(), Ca
     {
         let walk = ring.place(RangeId(range.id), replication);
         let nodes = walk.primaries.iter().chain(&walk.stand_ins);
-        let nodes = nodes.filter_map(|node| view.node(*node).filter(|node| !node.draining));
+        let nodes = nodes.filter_map(|node| view.node(*node));
         let chosen = keyspace
             .geography
             .choose(nodes.collect(), replication.into());
@@ -282,7 +322,7 @@ pub(crate) fn restore_geography(
     place_new_keyspace(next, name)
 }
 
-fn survival_problem(view: &CatalogView, keyspace: &KeyspaceView) -> Option<String> {
+pub(crate) fn survival_problem(view: &CatalogView, keyspace: &KeyspaceView) -> Option<String> {
     let (domain, copies) = (keyspace.geography.survive?, keyspace.options.replication);
     let tolerated_losses = copies.saturating_sub(1) / 2;
     if tolerated_losses == 0 {
@@ -290,7 +330,7 @@ fn survival_problem(view: &CatalogView, keyspace: &KeyspaceView) -> Option<Strin
             "{copies} replicas cannot survive any failure; use --replication 3 or more"
         ));
     }
-    let best = view.least_crowding(keyspace.ranges.first()?.id);
+    let best = view.least_crowding_of(keyspace.ranges.first()?.id, copies.into());
     (best.survival_violations > 0).then(|| {
         format!(
             "to survive the loss of a {domain}, none may hold more than {tolerated_losses} of the {copies} replicas; \

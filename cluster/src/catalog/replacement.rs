@@ -45,7 +45,7 @@ pub(crate) fn check_not_shared(
     old: NodeId,
     replacement: NodeId,
 ) -> Result<(), CatalogError> {
-    if view.replicas(range).contains(&old) && view.replica_role(range, replacement).is_some() {
+    if view.replicas(range).contains(&old) && view.has_data_on(range, replacement) {
         return Err(CatalogError::Refused(format!(
             "node {replacement} already holds range {range}, like node {old}; start a node with a new --id \
              and --join, and use that one"
@@ -60,6 +60,8 @@ fn check(view: &CatalogView, old: NodeId, replacement: NodeId) -> Result<(), Cat
         Some(node) if node.id == old => "cannot replace itself",
         Some(node) if node.removed => "was removed",
         Some(node) if node.draining => "is drained; run `quorate node drain --cancel` for it first",
+        // The replicas of a dead node are already moving, and may go to any node.
+        Some(_) if view.is_dead(old) => return Ok(()),
         Some(_) => {
             let mut ranges = ranges_on_node(view, replacement).into_iter();
             return ranges.try_for_each(|range| check_not_shared(view, range, old, replacement));

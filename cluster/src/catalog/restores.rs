@@ -16,6 +16,7 @@ use crate::catalog::colocation::set_colocation;
 use crate::catalog::eviction::set_eviction;
 use crate::catalog::indexes::{IndexView, add_stored_index};
 use crate::catalog::regions::restore_geography;
+use crate::catalog::replication::set_automatic;
 use crate::catalog::splits::set_splitting;
 use crate::catalog::version::{RESTORES_VERSION, require_version};
 use crate::catalog::{
@@ -91,6 +92,7 @@ impl KeyspaceView {
             incarnation,
             splitting,
             is_auto_by_default: _,
+            has_automatic_replication,
             colocation_separator,
             indexes: _,
             evict_above_bytes,
@@ -115,6 +117,7 @@ impl KeyspaceView {
             indexes: self.usable_indexes().map(IndexView::definition).collect(),
             evict_above_bytes: *evict_above_bytes,
             geography: Some(geography.to_wire()),
+            has_automatic_replication: Some(*has_automatic_replication),
             link: link.as_ref().map(|it| it.name.clone()).unwrap_or_default(),
         }
     }
@@ -204,6 +207,9 @@ pub fn with_restore_started(
         && !is_planted(Bug::RestoreWithoutGeography)
     {
         restore_geography(&mut next, &saved.name, geography)?;
+    }
+    if let Some(is_automatic) = saved.has_automatic_replication {
+        set_automatic(&mut next, &saved.name, is_automatic)?;
     }
     if !saved.together.is_empty() {
         set_colocation(&mut next, &saved.name, &saved.together)?;

@@ -21,6 +21,7 @@ use quorate_types::{
 
 use crate::catalog::colocation::check_split_key;
 use crate::catalog::merges::{interval, parts_within};
+use crate::catalog::moves::check_not_pending;
 use crate::catalog::version::{
     ClusterVersion, EVENTUAL_SPLITS_VERSION, ONE_COPY_VERSION, require_version, version_of,
 };
@@ -259,19 +260,8 @@ fn require_splits_version(base: &wire::Catalog) -> Result<(), CatalogError> {
 
 /// Rejects a range with a replica move or handoff in progress.
 pub(crate) fn check_no_pending_move(range: &CatalogRange) -> Result<(), CatalogError> {
-    let id = range.id;
     let moves = range.moves.as_ref();
-    if let Some(current) = moves.and_then(|moves| moves.current) {
-        let (from, to) = (current.from, current.to);
-        let reason =
-            format!("range {id} is moving from node {from} to node {to}; wait for it to finish");
-        return Err(refused(reason));
-    }
-    if let Some(leaving) = moves.and_then(|moves| moves.leaving.first()) {
-        let reason = format!("node {leaving} is still handing off its data of range {id}");
-        return Err(refused(reason));
-    }
-    Ok(())
+    moves.map_or(Ok(()), |moves| check_not_pending(RangeId(range.id), moves))
 }
 
 /// The next catalog, which starts splitting a range at an encoded key: the first key of the right

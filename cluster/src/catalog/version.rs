@@ -66,6 +66,10 @@ pub const SKIPPED_SPLITS_VERSION: ClusterVersion = ClusterVersion(9);
 pub const ACTIVE_SECRET_KEY_VERSION: ClusterVersion = ClusterVersion(10);
 /// From this version on all nodes drive rollouts that include the instances of overlapping prefixes.
 pub const ROLLOUT_MIRRORS_VERSION: ClusterVersion = ClusterVersion(10);
+
+/// From this version on all nodes can resize any range, and rebuild the replicas of a dead node.
+pub const REPLICATION_VERSION: ClusterVersion = ClusterVersion(10);
+
 /// From this version on all nodes support restores.
 pub const RESTORES_VERSION: ClusterVersion = ClusterVersion(6);
 /// From this version on all nodes count the space that transactions have reserved toward a quota.

@@ -123,6 +123,7 @@ impl<'a> Repairer<'a> {
             let mut primaries = placement.holders.primaries.clone();
             primaries.sort_by_cached_key(|node| self.inner.peers.distance(*node));
             if placement.holders.is_primary(self.inner.node) {
+                self.inner.fill_without_source(&replica, &placement);
                 // The Raft log replicates absorbed writes, so repair only when absorption is not progressing.
                 let has_log = replica.has_log() && replica.is_filled();
                 let leader = self.inner.committed_state.leader(replica.range);
@@ -291,6 +292,8 @@ pub(crate) struct PeerState {
     pub(crate) is_filled: bool,
     /// The range has moved away from the peer, and the peer knows it.
     pub(crate) has_left: bool,
+    /// The range's generation when the comparison began.
+    pub(crate) generation: u32,
 }
 
 impl Repairer<'_> {
@@ -301,6 +304,10 @@ impl Repairer<'_> {
         peer: PeerClock,
     ) -> Result<(), EventualError> {
         if let Some(clock) = peer.clock {
+            // Such a replica has not stored the peer's rows, and the clock would mark them as deleted.
+            if replica.lacks_log() {
+                return Ok(());
+            }
             if !self.wait_for_durable_log(replica, peer.committed).await {
                 tracing::debug!(range = %replica.range, "clock merge skipped: log not durable yet");
                 return Ok(());
@@ -395,6 +402,7 @@ impl RepairSession<'_> {
     }
 
     async fn run(&mut self) -> Result<(), EventualError> {
+        let generation = self.inner.placement(self.replica.range)?.change.generation;
         let filled = self.replica.is_filled();
         let epoch = self.replica.begin_comparison();
         // Read before the first sum: the clock must not run ahead of the compared records.
@@ -411,6 +419,7 @@ impl RepairSession<'_> {
             node: self.peer,
             is_filled: sums.filled,
             has_left: sums.left,
+            generation,
         });
         if sums.equal {
             self.result.equal = true;

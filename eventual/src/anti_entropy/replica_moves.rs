@@ -3,6 +3,9 @@
 //! A write is acknowledged by a majority of the range's primaries at that time. A new replica may therefore
 //! serve only after it has compared all keys with enough of them to intersect every majority. A former
 //! replica stays until all current primaries serve.
+//!
+//! A primary that is added, or that replaces a dead one, compares with all live primaries, after each has learned
+//! of it. The dead node hands off its data when it returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,6 +32,8 @@ pub(crate) struct MoveState {
     sources: Mutex<BTreeMap<RangeId, FillSources>>,
     /// Ranges whose local data has been fully handed over to the current primaries.
     handed_off: Mutex<BTreeSet<RangeId>>,
+    /// Incoming replicas that have compared all keys with a primary.
+    copied: Mutex<BTreeSet<RangeId>>,
     /// For removed replicas, the last dot counter that this incarnation issued.
     counters: Mutex<BTreeMap<RangeId, u64>>,
     /// Ranges that have ended, with the successors that inherited their local state.
@@ -112,6 +117,11 @@ impl MoveState {
 }
 
 impl EventualNode {
+    /// Whether an incoming replica has compared all keys with a primary. Opens the replica, so that it does.
+    pub fn has_copied(&self, range: RangeId) -> bool {
+        self.inner.replica(range).is_ok() && self.inner.move_state.copied.lock().contains(&range)
+    }
+
     /// Whether the current primaries of a range that moved away have all of this node's data.
     pub fn has_handed_off(&self, range: RangeId) -> bool {
         let inner = &self.inner;
@@ -122,6 +132,15 @@ impl EventualNode {
         // Open even an unused replica: its handoff makes the new primary fill. Otherwise further moves could
         // leave the range without any filled replica.
         let has_no_replica = inner.replica(range).is_err() && !self.has_replica(range);
+        // The rows of ranges that split while this node was dead may still arrive, and then set the flag again.
+        let is_absent = inner
+            .placement(range)
+            .is_ok_and(|it| it.change.absent.contains(&inner.node));
+        if is_absent && inner.has_ended_replicas()
+            || inner.replica(range).is_ok_and(|it| it.is_filled())
+        {
+            return false;
+        }
         has_no_replica || inner.move_state.handed_off.lock().contains(&range)
     }
 }
@@ -147,7 +166,9 @@ impl Inner {
     /// one does not count until it is filled; by then the former one knows that it must not acknowledge.
     /// Otherwise two disjoint majorities could acknowledge writes.
     pub(crate) fn counts_as_primary(&self, placement: &RangePlacement, replica: &Replica) -> bool {
-        let is_safe = placement.leaving.is_empty() || replica.is_filled();
+        let replaces_dead =
+            placement.change.filling == Some(self.node) && !placement.change.is_growing;
+        let is_safe = placement.leaving.is_empty() && !replaces_dead || replica.is_filled();
         placement.holders.is_primary(self.node) && is_safe
     }
 
@@ -156,9 +177,16 @@ impl Inner {
         let Ok(placement) = self.placement(range) else {
             return false;
         };
-        if !placement.holders.is_primary(self.node) {
+        if placement.incoming == Some(self.node) {
+            self.move_state.copied.lock().insert(range);
+        } else {
+            self.move_state.copied.lock().remove(&range);
+        }
+        let change = &placement.change;
+        if !placement.holders.is_primary(self.node) || peer.generation != change.generation {
             return false;
         }
+        self.move_state.handed_off.lock().remove(&range);
         let others = placement.holders.primaries.iter().chain(&placement.leaving);
         let others: BTreeSet<NodeId> = others.copied().filter(|node| *node != self.node).collect();
         // A former primary acknowledges writes until it learns that it has left.
@@ -183,12 +211,32 @@ impl Inner {
         );
         // Release 2 could move all replicas of a `mixed` range without filling any. No other node has its writes.
         let has_all_sources = placement.has_log && sources.compared.len() == sources.others.len();
-        let is_complete = has_all_sources
-            || sources.is_enough(placement.holders.primaries.len(), &placement.leaving);
+        let is_added = change.filling == Some(self.node);
+        let mut live = sources
+            .others
+            .iter()
+            .filter(|node| !change.dead.contains(node));
+        if is_added && !live.all(|node| sources.compared.contains_key(node)) {
+            return false;
+        }
+        let replicas_before =
+            placement.holders.primaries.len() - usize::from(is_added && change.is_growing);
+        let is_complete = has_all_sources || sources.is_enough(replicas_before, &placement.leaving);
         if is_complete {
             all.remove(&range);
         }
         is_complete
+    }
+
+    /// Lets the only primary serve what it has, once an operator has given up the node that it replaces.
+    pub(crate) fn fill_without_source(&self, replica: &Replica, placement: &RangePlacement) {
+        if placement.change.filling == Some(self.node)
+            && placement.holders.primaries.len() == 1
+            && placement.leaving.is_empty()
+            && let Err(error) = replica.submit_step(&Step::Filled)
+        {
+            tracing::debug!(range = %replica.range, %error, "failed to mark the replica as filled");
+        }
     }
 
     /// Repair on a node that is not a primary of the range. An incoming replica starts to fill; a former
@@ -199,16 +247,18 @@ impl Inner {
         placement: &RangePlacement,
     ) {
         let range = replica.range;
-        if placement.incoming == Some(self.node) {
+        let is_leaving = placement.owes_handoff(self.node);
+        if !is_leaving {
+            self.move_state.handed_off.lock().remove(&range);
+        }
+        // A replica that is still filled has the rows of an earlier time on this node, and must be filled again.
+        if placement.incoming == Some(self.node) && !replica.is_filled() {
             for node in &placement.holders.primaries {
                 Repairer::new(self).compare(replica, *node).await;
             }
             return;
         }
-        let is_leaving = placement.leaving.contains(&self.node);
-        if !is_leaving {
-            self.move_state.handed_off.lock().remove(&range);
-        }
+
         let is_done = self.move_state.handed_off.lock().contains(&range);
         if (is_leaving && !is_done || replica.is_filled())
             && let Err(error) = self.hand_off(replica, placement).await
@@ -225,7 +275,15 @@ impl Inner {
         placement: &RangePlacement,
     ) -> Result<(), EventualError> {
         let range = replica.range;
-        for node in &placement.holders.primaries {
+        // A dead primary can be replaced only after this handoff.
+        let mut recipients = placement.holders.primaries.clone();
+        recipients.retain(|node| !placement.change.dead.contains(node));
+        if recipients.len() * 2 <= placement.holders.primaries.len() {
+            return Err(EventualError::Peer(
+                "too many primaries are dead".to_owned(),
+            ));
+        }
+        for node in &recipients {
             let repaired = Repairer::new(self).repair_with(replica, *node).await?;
             if placement.leaving.contains(&self.node) && !repaired.peer_is_filled {
                 return Err(EventualError::Filling(range));
@@ -248,10 +306,11 @@ impl Inner {
         let placement = self.placement(range).ok()?;
         let has_role = placement.holders.is_primary(self.node)
             || placement.incoming == Some(self.node)
-            || placement.leaving.contains(&self.node);
+            || placement.owes_handoff(self.node);
         if has_role {
             return None;
         }
+        self.move_state.handed_off.lock().remove(&range);
         let _guard = self.opening.lock();
         let mut replicas = self.replicas.write();
         // Every user of a replica holds a clone of this `Arc`.

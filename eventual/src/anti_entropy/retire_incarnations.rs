@@ -217,6 +217,11 @@ impl Inner {
         placement: &RangePlacement,
         merge: u64,
     ) -> Result<Vec<(NodeId, StartsHeld)>, EventualError> {
+        if let Some(node) = placement.change.absent.first() {
+            return Err(EventualError::Peer(format!(
+                "{node} has not finished its handoff"
+            )));
+        }
         let holders = &placement.holders;
         let mut all = Vec::new();
         for node in holders.primaries.iter().chain(&holders.stand_ins).copied() {

@@ -46,7 +46,7 @@ impl Inner {
     }
 
     fn can_take_over(&self, replica: &Replica, placement: &RangePlacement) -> bool {
-        !placement.leaving.is_empty()
+        (!placement.leaving.is_empty() || placement.change.filling == Some(self.node))
             && placement.holders.is_primary(self.node)
             && self.are_reachable(&placement.leaving)
             && !replica.is_filled()
@@ -83,8 +83,7 @@ impl Inner {
         };
         self.request_takeover(&replica, &placement);
         // This node's catalog may be older than that of the former primary.
-        let is_moving = placement.incoming.is_some() || !placement.leaving.is_empty();
-        let should_wait = is_moving
+        let should_wait = placement.change.is_pending
             && self.are_reachable(&placement.holders.primaries)
             && self.are_reachable(&placement.leaving)
             && started.elapsed() + RETRY_INTERVAL < WAIT_MAX.min((deadline - started) / 2);

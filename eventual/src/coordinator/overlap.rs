@@ -188,6 +188,17 @@ impl Inner {
     }
 }
 
+/// Adapts rungs to the current number of primaries. Returns the most copies that one of them requires.
+pub(super) fn recount(
+    rungs: &mut [FeasibleRung],
+    placement: &RangePlacement,
+) -> Result<usize, EventualError> {
+    for rung in &mut *rungs {
+        rung.required = placement.holders.required_copies(rung.copies)?;
+    }
+    Ok(rungs.iter().map(|rung| rung.required).max().unwrap_or(1))
+}
+
 impl WriteRequest {
     /// Whether it is a client's write, and not a copy that a link makes.
     pub(super) fn is_from_client(&self) -> bool {
@@ -218,17 +229,18 @@ impl EventualNode {
         rungs: &mut Vec<FeasibleRung>,
     ) -> Result<CollectedState, EventualError> {
         let (inner, range, started) = (&self.inner, request.range, Instant::now());
-        let required = rungs.iter().map(|rung| rung.required).max().unwrap_or(1);
         let mut collected = self.read_primaries(request, placement, rungs).await?;
+        let mut required = recount(rungs, &*inner.placement(range)?)?;
         while required > 1
             && !collected.has_primaries(required)
             && inner
                 .await_takeover(range, started, request.first_deadline())
                 .await
         {
-            collected = self
-                .read_primaries(request, &*inner.placement(range)?, rungs)
-                .await?;
+            let placement = inner.placement(range)?;
+            recount(rungs, &placement)?;
+            collected = self.read_primaries(request, &placement, rungs).await?;
+            required = recount(rungs, &*inner.placement(range)?)?;
         }
         let responded = collected.primaries.unwrap_or_default();
         rungs.retain(|rung| !rung.strict || rung.required <= responded.max(1));

@@ -162,6 +162,24 @@ impl EventualNode {
         request: &ScanRequest,
         only: Option<&Only>,
     ) -> Result<(Vec<ReplicaPage>, GatherMetadata), EventualError> {
+        let started = Instant::now();
+        loop {
+            match self.gather_once(request, only).await {
+                Err(EventualError::TooFewResponses { .. })
+                    if self
+                        .inner
+                        .await_takeover(request.range, started, request.deadline)
+                        .await => {}
+                gathered => return gathered,
+            }
+        }
+    }
+
+    async fn gather_once(
+        &self,
+        request: &ScanRequest,
+        only: Option<&Only>,
+    ) -> Result<(Vec<ReplicaPage>, GatherMetadata), EventualError> {
         let inner = &self.inner;
         let placement = inner.placement(request.range)?;
         let required = placement.holders.required_copies(request.copies)?;

@@ -160,10 +160,13 @@ impl EventualNode {
             range,
             large_key: None,
         };
+        let started = Instant::now();
         loop {
             match self.inner.wait_for_round(&lane, key, deadline).await {
                 // The round timed out to unblock later fences: retry.
                 Err(EventualError::NotCommitted { .. }) if Instant::now() < deadline => {}
+                Err(EventualError::TooFewResponses { .. })
+                    if self.inner.await_takeover(range, started, deadline).await => {}
                 Err(error) => return Err(error),
                 Ok(Some(found)) => return Ok(found),
                 Ok(None) => lane.large_key = Some(key.clone()),

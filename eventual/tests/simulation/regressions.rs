@@ -68,6 +68,7 @@ fn store(number: u64, deltas: Vec<Bytes>, memory: bool) -> Request {
 
 async fn call(node: &EventualNode, request: Request) -> Response {
     let request = EventualRequest {
+        generation: None,
         request: Some(request),
     };
     let response = node.handle(OTHER, SIBLINGS, request).await;

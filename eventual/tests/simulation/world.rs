@@ -99,6 +99,7 @@ impl Placements for Catalog {
             },
             initial_primaries: (1..=PRIMARIES as u64).map(NodeId).collect(),
             incoming: None,
+            change: quorate_eventual::QuorumChange::default(),
             leaving: Vec::new(),
             policy,
             expires_whole_counters: policy.has_counters(),

@@ -55,6 +55,7 @@ impl Gateway {
             splitting: splitting(&request.split)?,
             together: request.together.as_deref(),
             evict_above_bytes: request.evict_above_bytes,
+            chooses_replication: wire.replication != 0,
         };
         let catalog = self
             .change_catalog(deadline, name, |base| {
@@ -99,6 +100,7 @@ impl Gateway {
             splitting: splitting(&request.split)?,
             together: request.together.as_deref(),
             evict_above_bytes: request.evict_above_bytes,
+            chooses_replication: wire.replication != 0,
         };
         let catalog = self
             .change_catalog(deadline, name, |base| {
@@ -238,12 +240,7 @@ impl Gateway {
 /// the usual default. With `survive`, it is the number of replicas needed to survive that failure.
 pub fn default_options(catalog: &CatalogView, survive: Option<Survive>) -> KeyspaceOptions {
     let options = KeyspaceOptions::default();
-    let current = || {
-        catalog
-            .nodes()
-            .iter()
-            .filter(|node| !node.removed && !node.draining)
-    };
+    let current = || catalog.staying_nodes();
     let nodes = u8::try_from(current().count()).unwrap_or(u8::MAX);
     let replication = match survive {
         Some(survive) => survive.replication(current().map(|node| node.region.as_str())),
@@ -307,12 +304,11 @@ fn check_immutable_options(
         ("conflict", current.conflict == next.conflict),
         ("partitioning", current.partitioning == next.partitioning),
         ("api", current.api == next.api),
-        ("replication", current.replication == next.replication),
     ];
     match fixed.iter().find(|(_, same)| !same) {
         None => Ok(()),
         Some((field, _)) => {
-            let problem = "cannot be changed after creation; create a new keyspace and copy the keys; mutable options: history, ttl, key_max_bytes, value_max_bytes, quota_bytes, quotas, schemas";
+            let problem = "cannot be changed after creation; create a new keyspace and copy the keys; mutable options: replication, history, ttl, key_max_bytes, value_max_bytes, quota_bytes, quotas, schemas";
             Err(GatewayError::field(format!("options.{field}"), problem))
         }
     }

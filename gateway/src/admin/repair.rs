@@ -84,6 +84,7 @@ impl Gateway {
         let peer = reachable.find(|node| self.node().peer_reachable(**node));
         let peer = *peer.ok_or("no replica is reachable")?;
         let request = EventualRequest {
+            generation: None,
             request: Some(eventual_request::Request::RepairNow(RepairNow {})),
         };
         let response = self

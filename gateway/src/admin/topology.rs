@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogError, CatalogView, with_node_removed};
+use quorate_cluster::dead_nodes::{is_lost, with_lost};
 use quorate_cluster::moves::{with_draining, with_move};
 use quorate_cluster::placement::{Placement, check_drainable, ranges_on_node};
-use quorate_cluster::version::{ClusterVersion, clear_skipped, version_of};
+use quorate_cluster::version::{ClusterVersion, REPLICATION_VERSION, clear_skipped, version_of};
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
 use quorate_raft::UpdateError;
@@ -195,7 +196,8 @@ impl Gateway {
         let mut blocked = self.drain_blockers(&view, node, &held_ranges);
         if report.is_none() {
             blocked.push(format!(
-                "node {node} is unreachable and may hold writes for other nodes; start it"
+                "node {node} is unreachable and may hold writes for other nodes; start it, or run \
+                 `quorate node remove {node} --force` if it is permanently lost"
             ));
         }
         Ok(v1::DrainNodeResponse {
@@ -203,7 +205,10 @@ impl Gateway {
             ranges_left: count(held_ranges.len()),
             moving: count(held_ranges.iter().filter(is_moving).count()),
             hints,
-            done: held_ranges.is_empty() && hints == 0 && report.is_some(),
+            done: held_ranges.is_empty()
+                && view.postponed_handoffs(node).next().is_none()
+                && hints == 0
+                && report.is_some(),
             blocked,
         })
     }
@@ -243,7 +248,7 @@ impl Gateway {
             }
             let is_reachable = |node: NodeId| self.node().peer_reachable(node);
             let to = placement.target(*range, node, is_reachable);
-            let is_removable = *range == RangeId::META && view.can_remove_meta_voter(node);
+            let is_removable = view.can_remove_replica(*range, node);
             // A move in progress may free a target.
             let needs_target =
                 holders.contains(&node) && !is_removable && !view.moving().contains(range);
@@ -257,11 +262,12 @@ impl Gateway {
             .collect()
     }
 
-    /// Removes an empty node from the cluster.
+    /// Removes an empty node from the cluster. With `force`, first starts to rebuild the replicas of an
+    /// unreachable node.
     ///
     /// # Errors
     ///
-    /// `FIELD_INVALID`, saying what the node still holds.
+    /// `FIELD_INVALID`, saying what the node still holds. Its field is `force` while a rebuild is in progress.
     pub async fn remove_node(
         &self,
         request: &v1::RemoveNodeRequest,
@@ -289,10 +295,13 @@ impl Gateway {
                      use --force if it is permanently lost"
                 ));
             }
-            Some(_) | None => {}
+            None => self.rebuild_lost_node(node, deadline).await?,
+            Some(_) => {}
         }
         self.change_topology(deadline, "node", |base| {
-            let held_ranges = ranges_on_node(&CatalogView::new(base.clone())?, node).len();
+let view = CatalogView::new(base.clone())?;
+let postponed = view.postponed_handoffs(node).filter(|_| !request.force);
+let held_ranges = ranges_on_node(&view, node).len() + postponed.count();
             if held_ranges > 0 {
                 return Err(CatalogError::Refused(format!(
                     "node {node} holds {held_ranges} range(s); run `quorate node drain {node}` first, or `quorate \
@@ -303,6 +312,54 @@ impl Gateway {
         })
         .await?;
         Ok(v1::RemoveNodeResponse {})
+    }
+
+    /// Gives up an unreachable node's data, and fails until its replicas have been rebuilt.
+    async fn rebuild_lost_node(&self, node: NodeId, deadline: Instant) -> Result<(), GatewayError> {
+        let view = self.newest_or_local_catalog(deadline).await;
+        let left = view.ranges_to_rebuild(node);
+        if left == 0 || view.cluster_version() < REPLICATION_VERSION {
+            return Ok(());
+        }
+        let held_ranges = ranges_on_node(&view, node);
+        if !is_lost(view.wire(), node) {
+            if let Some(reason) = self.rebuild_obstacle(&view, node, &held_ranges) {
+                return Err(GatewayError::field("node", reason));
+            }
+            self.change_topology(deadline, "node", |base| with_lost(base, node))
+                .await?;
+        }
+        let mut progress = format!("rebuilding {left} range(s) of node {node} on other nodes");
+        let is_down = |other: &NodeId| {
+            !self.node().is_routable(*other) && !is_lost(view.wire(), *other) && *other != node
+        };
+        if let Some(other) = view.staying_nodes().map(|it| it.id).find(is_down) {
+            progress +=
+                &format!("; this may have to wait until node {other} is started or removed");
+        }
+        Err(GatewayError::field("force", progress))
+    }
+
+    /// Why the replicas of a lost node cannot be rebuilt, if that is so.
+    fn rebuild_obstacle(
+        &self,
+        view: &CatalogView,
+        node: NodeId,
+        held_ranges: &[RangeId],
+    ) -> Option<String> {
+        if view.replacement_of(node).is_some() && !view.is_dead(node) {
+            return Some(format!(
+                "node {node} is being replaced; resume with `quorate node replace {node}`"
+            ));
+        }
+        held_ranges.iter().find_map(|range| {
+let unreachable = self.unreachable_majority(view.replicas(*range))?;
+let keyspace = view.range(*range).map_or(META_NAME, |(one, _)| &one.name);
+Some(format!(
+                "range {range} of keyspace {keyspace} has no majority without node {unreachable}; start those \
+                 nodes, or drop the keyspace and restore it from a backup"
+            ))
+})
     }
 
     /// Raises the cluster version to the newest one that all nodes support.

@@ -9,12 +9,14 @@ use bytes::Bytes;
 use quorate_cluster::catalog::{CatalogView, RangeView};
 use quorate_cluster::clock_offsets::exceeds_max_offset;
 use quorate_cluster::merges::{next_aligning_move, with_old_dots};
+use quorate_cluster::moves::NO_NODE;
 use quorate_cluster::transport::CallError;
 use quorate_cluster::version::ONE_COPY_VERSION;
 use quorate_eventual::quorum::Holders;
 use quorate_eventual::{
     CommittedState, EventualDependencies, EventualError, EventualNode, EventualOptions, KeysPage,
-    Merge, PeerFailure, Peers, Placements, Proposal, RangeEnd, RangePlacement, WeakEventualNode,
+    Merge, PeerFailure, Peers, Placements, Proposal, QuorumChange, RangeEnd, RangePlacement,
+    WeakEventualNode,
 };
 use quorate_proto::internal::eventual_request::Request;
 use quorate_proto::internal::{
@@ -29,6 +31,7 @@ use quorate_types::causal::{Delta, Dots, KeyState};
 use quorate_types::{
     ConflictPolicy, ExpiryClock, Mode, NodeId, RangeId, Revision, Ring, Task, Timestamp,
 };
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::RwLock;
 
@@ -51,7 +54,10 @@ pub async fn start_eventual(
         committed_state: Arc::new(RaftCommittedState(raft.clone())),
     };
     let eventual = EventualNode::start(raft.node_id(), dependencies, options).await?;
-    raft.set_eventual_handler(Arc::new(PeerRequestHandler(eventual.downgrade())));
+    raft.set_eventual_handler(Arc::new(PeerRequestHandler(
+        eventual.downgrade(),
+        raft.watch_catalog(),
+    )));
     let (weak, mut catalog) = (eventual.downgrade(), raft.watch_catalog());
     tokio::spawn(async move {
         while catalog.changed().await.is_ok() {
@@ -73,9 +79,10 @@ impl Peers for RaftPeers {
         &self,
         to: NodeId,
         range: RangeId,
-        request: EventualRequest,
+        mut request: EventualRequest,
         timeout: Duration,
     ) -> Result<EventualResponse, PeerFailure> {
+        request.generation = Some(self.0.catalog().moves(range).generation);
         let response = match &request.request {
             // A coordinator that is cut off from the leader may have planned these deltas from stale state.
             Some(Request::Decide(decide)) if !decide.deltas.is_empty() && !self.reachable(to) => {
@@ -545,7 +552,19 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
                     .chain(range.moves.leaving.iter().copied().map(NodeId))
                     .filter(is_initial_member)
                     .collect(),
-                incoming: range.moves.current.map(|current| NodeId(current.to)),
+                incoming: range
+                    .moves
+                    .current
+                    .map(|current| NodeId(current.to))
+                    .filter(|node| *node != NO_NODE),
+                change: QuorumChange {
+                    generation: range.moves.generation,
+                    filling: Some(NodeId(range.moves.filling)).filter(|node| *node != NO_NODE),
+                    is_growing: range.moves.is_growing,
+                    is_pending: !range.has_no_pending_move(),
+                    absent: range.moves.absent.iter().copied().map(NodeId).collect(),
+                    dead: catalog.dead_nodes().to_vec(),
+                },
                 leaving: range.moves.leaving.iter().copied().map(NodeId).collect(),
                 policy: keyspace.options.conflict,
                 expires_whole_counters: catalog.expires_whole_counters(keyspace.options.conflict),
@@ -611,7 +630,22 @@ fn stand_ins(catalog: &CatalogView, ring: &Ring, range: &RangeView) -> Vec<NodeI
 }
 
 /// Serves peers' requests for as long as the eventual store exists.
-struct PeerRequestHandler(WeakEventualNode);
+struct PeerRequestHandler(WeakEventualNode, watch::Receiver<Arc<CatalogView>>);
+
+impl PeerRequestHandler {
+    /// Whether the sender of a request and this node agree closely enough on the range's primaries.
+    fn accepts(&self, from: NodeId, range: RangeId, request: &EventualRequest) -> bool {
+        let catalog = self.1.borrow();
+        request
+            .generation
+            .is_none_or(|generation| match request.request {
+                // The log orders these, whoever the primaries are.
+                Some(Request::Decide(_) | Request::Ladder(_)) => true,
+                Some(Request::TreeRoot(_)) => generation == catalog.moves(range).generation,
+                Some(_) | None => catalog.accepts_generation(range, from, generation),
+            })
+    }
+}
 
 impl EventualHandler for PeerRequestHandler {
     fn handle(
@@ -621,14 +655,16 @@ impl EventualHandler for PeerRequestHandler {
         request: EventualRequest,
         respond: EventualResponder,
     ) {
-        match self.0.upgrade() {
-            Some(eventual) => eventual.handle_with_callback(from, range, request, respond),
-            None => respond(EventualResponse {
-                response: Some(eventual_response::Response::Problem(
-                    "this node is stopping".to_owned(),
-                )),
-            }),
-        }
+        let problem = match self.0.upgrade() {
+            Some(eventual) if self.accepts(from, range, &request) => {
+                return eventual.handle_with_callback(from, range, request, respond);
+            }
+            Some(_) => "the range's primaries have changed",
+            None => "this node is stopping",
+        };
+        respond(EventualResponse {
+            response: Some(eventual_response::Response::Problem(problem.to_owned())),
+        });
     }
 
     fn report(&self, range: RangeId) -> Option<EventualStatus> {
@@ -661,6 +697,12 @@ impl EventualHandler for PeerRequestHandler {
         self.0
             .upgrade()
             .is_none_or(|eventual| eventual.is_filled(range))
+    }
+
+    fn has_copied(&self, range: RangeId) -> bool {
+        self.0
+            .upgrade()
+            .is_some_and(|eventual| eventual.has_copied(range))
     }
 
     fn has_inherited(&self, range: RangeId) -> bool {

@@ -39,6 +39,16 @@ pub(super) const METRICS: &[(Kind, &str, &str)] = &[
     ),
     (
         Gauge,
+        "quorate_ranges_unavailable",
+        "Ranges of the cluster, including the catalog, of which this node reaches no majority.",
+    ),
+    (
+        Gauge,
+        "quorate_ranges_under_replicated",
+        "Ranges of the cluster with fewer reachable and complete replicas than they should have.",
+    ),
+    (
+        Gauge,
         "quorate_catalog_age_seconds",
         "Time since this node last confirmed that its catalog (keyspaces, users, roles) is current.",
     ),

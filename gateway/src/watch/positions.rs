@@ -394,6 +394,7 @@ pub(super) mod tests {
             incarnation: 1,
             splitting: Default::default(),
             is_auto_by_default: false,
+            has_automatic_replication: false,
             colocation_separator: String::new(),
             ranges,
             inactive_ranges: Vec::new(),

@@ -595,6 +595,7 @@ mod tests {
             memory: false,
         };
         let request = wire::EventualRequest {
+            generation: None,
             request: Some(Asks::Stores(stores)),
         };
         let description = names().body(&Body::Eventual(Box::new(request)));

@@ -552,6 +552,7 @@ impl StoryCluster {
             ..Default::default()
         };
         let request = wire::EventualRequest {
+            generation: None,
             request: Some(Asks::Fetch(fetch)),
         };
         let me = process.raft.node_id();

@@ -87,6 +87,15 @@ impl Group {
         (sets.last().cloned().unwrap_or_default(), sets.len() > 1)
     }
 
+    /// Whether a member votes in the committed configuration. A joint one still needs the outgoing voters, so
+    /// the incoming ones do not count yet.
+    pub(crate) fn is_committed_voter(&self, id: u64) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let configs = metrics.committed_membership_config.get_joint_config();
+        !configs.is_empty() && configs.iter().all(|voters| voters.contains(&id))
+    }
+
     /// Whether exactly these voters form the committed configuration.
     pub(crate) fn has_voters(&self, desired: &BTreeSet<u64>) -> bool {
         let metrics = self.raft.metrics();

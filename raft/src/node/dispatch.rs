@@ -82,6 +82,9 @@ pub trait EventualHandler: Send + Sync {
     /// Whether this node has received all eventual store data of a range assigned to it.
     fn is_filled(&self, range: RangeId) -> bool;
 
+    /// Whether this node has a first copy of a range that is moving to it.
+    fn has_copied(&self, range: RangeId) -> bool;
+
     /// Whether the local replica has taken over this node's data from the range's ancestors.
     fn has_inherited(&self, range: RangeId) -> bool;
 

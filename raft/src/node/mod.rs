@@ -19,6 +19,7 @@ pub(crate) mod maintenance;
 mod quiescence;
 mod rebalance;
 pub(crate) mod reconcile;
+pub(crate) mod redundancy;
 mod relay;
 pub(crate) mod replace_node;
 mod routes;
@@ -98,6 +99,8 @@ const LAG_ENTRIES_MAX: u64 = 20_000;
 pub const RANGE_MAX_BYTES_DEFAULT: u64 = 256 << 20;
 /// Default request rate above which a range is split automatically, per second.
 pub const RANGE_MAX_REQUESTS_DEFAULT: u64 = 2_500;
+/// Default time after which an unreachable node's replicas are rebuilt.
+pub const REBUILD_AFTER_DEFAULT: Duration = Duration::from_secs(600);
 
 /// A node's identity and settings.
 #[derive(Clone, Debug)]
@@ -144,6 +147,8 @@ pub struct RaftNodeOptions {
     pub range_max_requests: u64,
     /// How long two small adjacent ranges of such a keyspace must be nearly idle before they are merged.
     pub merge_after: Duration,
+    /// How long a node must be unreachable before its replicas are rebuilt on other nodes. Zero: never.
+    pub rebuild_after: Duration,
     /// Bandwidth limit for snapshots, repair and hinted handoff from this node to other regions.
     pub region_bytes_per_second: u64,
 }
@@ -172,6 +177,7 @@ impl RaftNodeOptions {
             range_max_bytes: RANGE_MAX_BYTES_DEFAULT,
             range_max_requests: RANGE_MAX_REQUESTS_DEFAULT,
             merge_after: Duration::from_secs(3600),
+            rebuild_after: REBUILD_AFTER_DEFAULT,
             region_bytes_per_second: REGION_BYTES_PER_SECOND_DEFAULT,
         }
     }

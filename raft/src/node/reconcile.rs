@@ -29,6 +29,7 @@ use crate::group::{Group, ProposeError};
 use crate::machine::ApplyOutcome;
 use crate::machine::dedup::WINDOW_RESULTS_DEFAULT;
 use crate::node::disks::is_other_cluster;
+use crate::node::rebalance::dead_nodes::Downtimes;
 use crate::node::rebalance::range_costs::Surveys;
 use crate::node::{Inner, RaftNode, StartError, checksummed_file};
 
@@ -74,6 +75,7 @@ struct LastChecks {
     merges: Instant,
     load: Instant,
     surveys: Surveys,
+    downtimes: Downtimes,
 }
 
 impl Default for LastChecks {
@@ -86,6 +88,7 @@ impl Default for LastChecks {
             merges: now,
             load: now,
             surveys: Surveys::default(),
+            downtimes: Downtimes::default(),
         }
     }
 }
@@ -410,18 +413,20 @@ impl Inner {
         written.unwrap_or_else(|| Err(io::Error::other("the writer thread panicked")))
     }
 
-    /// Registers peer addresses at startup. Addresses from the command line override the catalog copy, which
-    /// may be stale. Returns the copy, so that [`Inner::supervise`] can detect later changes.
+    /// Registers peer addresses at startup. Those from the command line are tried if the catalog's fail, as when
+    /// all nodes have moved. Returns the copy, so that [`Inner::supervise`] can detect later changes.
     pub(crate) fn register_peers(&self) -> Arc<CatalogView> {
         let copy = self.catalog.borrow().clone();
+        let initial = self
+            .options
+            .bootstrap
+            .iter()
+            .map(|node| (NodeId(node.id), node.endpoint.clone()));
+        for (id, address) in initial.chain(self.options.join.iter().cloned()) {
+            self.env.transport.set_fallback(id, &address);
+            self.env.transport.set_peer(id, &address);
+        }
         self.update_peers(&CatalogView::default(), &copy);
-        let transport = &self.env.transport;
-        for node in &self.options.bootstrap {
-            transport.set_peer(NodeId(node.id), &node.endpoint);
-        }
-        for (id, address) in &self.options.join {
-            transport.set_peer(*id, address);
-        }
         copy
     }
 
@@ -606,6 +611,7 @@ impl Inner {
                 self.merge_for_quotas(&view);
                 self.balance_leaders(&view, &mut last_checks.leaders);
                 self.finish_handoffs(&view).await;
+                self.track_nodes(&view, &mut last_checks.downtimes).await;
                 self.start_moves(&view, &mut last_checks.moves, &mut last_checks.surveys)
                     .await;
                 self.apply_options(&view).await;

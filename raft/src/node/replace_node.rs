@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{self, CatalogView, RangeView};
+use quorate_cluster::placement::ranges_on_node;
 use quorate_cluster::replacement::with_replacement;
 use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal as wire;
@@ -54,7 +55,8 @@ pub enum ReplaceError {
     Unknown(NodeId),
     /// No replacement node is available.
     #[error(
-        "no spare node without ranges is registered; start one with a new --id and --join, then retry"
+        "no spare node without ranges is registered; start one with a new --id and --join, then retry, or \
+         use the remaining nodes with `quorate node remove --force`"
     )]
     NoSpare,
     /// The replacement node cannot be used. Nothing was changed.
@@ -124,6 +126,7 @@ impl RaftNode {
             }
             recorded => recorded?,
         };
+        let view = self.await_rebuild(view, old).await?;
         let mut ranges = Vec::new();
         if view
             .meta_voters()
@@ -140,7 +143,7 @@ impl RaftNode {
                 .flat_map(|k| k.ranges.iter().filter(is_affected))
                 .map(|r| r.id),
         );
-        for (done, range) in ranges.iter().enumerate() {
+        for (done, range) in ranges.iter().enumerate().filter(|_| !view.is_dead(old)) {
             let reporter = ProgressReporter {
                 progress: &progress,
                 range: *range,
@@ -168,6 +171,33 @@ impl RaftNode {
             })
             .await;
         Ok(replacement)
+    }
+
+    /// Waits while the cluster rebuilds the replicas of `old` on its own. Returns the catalog after that.
+    async fn await_rebuild(
+        &self,
+        mut view: Arc<CatalogView>,
+        old: NodeId,
+    ) -> Result<Arc<CatalogView>, ReplaceError> {
+        let (mut left, mut progressed_at) = (0, Instant::now());
+        let was_dead = view.is_dead(old);
+        while was_dead
+            && let ranges = ranges_on_node(&view, old)
+            && let Some(&range) = ranges.first()
+        {
+            if !view.is_dead(old) {
+                return Err(ReplaceError::Alive(old));
+            }
+            if std::mem::replace(&mut left, ranges.len()) != ranges.len() {
+                progressed_at = Instant::now();
+            } else if progressed_at.elapsed() >= STALL_TIMEOUT {
+                let problem = "the rebuild makes no progress; see `quorate status`".to_owned();
+                return Err(ReplaceError::Range { range, problem });
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+            view = self.catalog();
+        }
+        Ok(view)
     }
 }
 
@@ -270,7 +300,7 @@ impl Inner {
     }
 
     /// Whether a peer's data directory is valid and belongs to the cluster.
-    fn is_valid_member(&self, peer: NodeId) -> bool {
+    pub(super) fn is_valid_member(&self, peer: NodeId) -> bool {
         let peers = self.inbound.peers.lock();
         let state = peers.get(&peer);
         // The first release does not report its disk.

@@ -13,8 +13,7 @@ use quorate_cluster::transport::NODE;
 use quorate_cluster::version::CLUSTER_VERSION;
 use quorate_proto::internal as wire;
 use quorate_proto::v1::{NodeStatus, PeerView, ReplicaStatus};
-use quorate_types::{NodeId, RangeId, boxed_future};
-use tokio::time::Instant;
+use quorate_types::{NodeId, boxed_future};
 
 use crate::group::Group;
 use crate::node::{Inner, RaftNode};
@@ -76,34 +75,6 @@ impl RaftNode {
             async move { (node, self.inner.request_report(node, request).await) }
         });
         futures::future::join_all(requests).await
-    }
-
-    /// Waits for all local replicas to apply what their leaders had committed at the time of the call.
-    /// Returns a range that is still behind at `deadline`, has not heard from a leader, or lacks eventual
-    /// store data. Returns `None` if all have caught up.
-    pub async fn find_lagging_range(&self, deadline: Instant) -> Option<RangeId> {
-        let store = self.inner.eventual.get();
-        let mut awaited = Vec::new();
-        for range in self.inner.assigned_ranges(&self.catalog()) {
-            let Some(group) = self.inner.group(range) else {
-                return Some(range);
-            };
-            let committed = group.raft.metrics().borrow_watched().cluster_committed;
-            match committed.filter(|_| store.is_none_or(|store| store.is_filled(range))) {
-                Some(committed) => awaited.push((group, committed.index)),
-                None => return Some(range),
-            }
-        }
-        for (group, index) in awaited {
-            if group
-                .wait_applied_until(|at| at.index >= index, deadline)
-                .await
-                .is_err()
-            {
-                return Some(group.range);
-            }
-        }
-        None
     }
 
     /// One node's status without its replicas, or `None` if it does not respond.

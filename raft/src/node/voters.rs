@@ -39,6 +39,9 @@ impl Inner {
                 let (range, node) = (group.range, node_of(id));
                 view.replica_role(range, node).is_some() && view.replica_id(range, node) == id
             });
+            group
+                .replication
+                .retain_reports(|node| view.replica_role(group.range, node).is_some());
             if let Some(current) = view.moves(group.range).current {
                 self.advance_move(group, view, current, &wanted);
                 continue;

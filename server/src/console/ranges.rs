@@ -82,10 +82,11 @@ fn range_to_json(gateway: &Gateway, catalog: &CatalogView, range: &v1::RangeStat
 /// Describes the move, merge or split that a range is undergoing, if any.
 fn describe_change(range: &RangeView) -> Option<String> {
     if let Some(current) = &range.moves.current {
-        return Some(format!(
-            "is moving from node {} to node {}",
-            current.from, current.to
-        ));
+        return Some(match (current.from, current.to) {
+            (0, to) => format!("is adding a replica on node {to}"),
+            (from, 0) => format!("is removing its replica on node {from}"),
+            (from, to) => format!("is moving from node {from} to node {to}"),
+        });
     }
     if let Some(node) = range.moves.leaving.first() {
         return Some(format!("is being handed off by node {node}"));

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use prost::Message;
-use quorate_cluster::catalog::{CatalogView, with_keyspace};
+use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::links::{check_can_link, with_copy_promoted, with_link};
+use quorate_cluster::replication::with_growing_keyspace;
 use quorate_cluster::version::{COPY_LEASES_VERSION, LINK_DOTS_VERSION};
 use quorate_gateway::Gateway;
 use quorate_gateway::admin::keyspaces::{catalog_error, default_options};
@@ -87,7 +88,7 @@ pub(crate) async fn create_link(
             gateway
                 .boxed()
                 .change_catalog(deadline, name, &|base| {
-                    check_secrets(with_keyspace(base, name, &options)?, name)
+                    check_secrets(with_growing_keyspace(base, name, &options)?, name)
                 })
                 .await?;
         }
@@ -109,7 +110,7 @@ pub(crate) async fn create_link(
             if !needs_create {
                 return with_link(base, &link);
             }
-            let mut next = with_link(&with_keyspace(base, name, &options)?, &link)?;
+            let mut next = with_link(&with_growing_keyspace(base, name, &options)?, &link)?;
             next.epoch = base.epoch + 1;
             check_secrets(next, name)
         })

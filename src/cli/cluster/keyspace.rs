@@ -7,7 +7,7 @@ use quorate_client::{Client, KeyspaceChange, MaintenanceChange};
 use quorate_gateway::geography_as_json;
 use quorate_proto::v1;
 use quorate_types::{
-    Api, ConflictPolicy, KeyspaceOptions, Mode, Partitioning, Splitting, Survive, format_duration,
+    Api, ConflictPolicy, KeyspaceOptions, Mode, Partitioning, Splitting, format_duration,
     parse_duration,
 };
 use serde_json::{Value, json};
@@ -24,7 +24,7 @@ use crate::cli::output::table::table;
 pub(in crate::cli) enum KeyspaceCommand {
     /// Create a keyspace
     Create(CreateArgs),
-    /// Change a keyspace's history, expiry and limits
+    /// Change a keyspace's replication, history, expiry and limits
     Alter(AlterArgs),
     /// List all keyspaces
     #[command(after_help = "Example:\n  quorate keyspace list")]
@@ -66,7 +66,7 @@ pub(in crate::cli) struct CreateArgs {
     /// Partitioning scheme: ordered or hash(N)
     #[arg(long)]
     partitioning: Option<Partitioning>,
-    /// Replicas per key [default: 3, or the number of nodes if fewer; 5 to survive a region]
+    /// Replicas per key [default: 3, or fewer until the cluster has three nodes; 5 to survive a region]
     #[arg(long, value_name = "N")]
     replication: Option<u8>,
     #[command(flatten)]
@@ -81,6 +81,9 @@ Options that are not specified keep their current values.")]
 pub(in crate::cli) struct AlterArgs {
     /// Keyspace name
     name: String,
+    /// Replicas per key; they are added or removed in the background
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
+    replication: Option<u8>,
     #[command(flatten)]
     limits: LimitArgs,
 }
@@ -197,26 +200,16 @@ pub(in crate::cli) async fn run(
     match command {
         KeyspaceCommand::Create(args) => {
             let admin = client.admin();
-            let mut options = args.options();
-            if args.replication.is_none() {
-                let nodes = admin.status().await?.nodes;
-                let survive: Option<Survive> = args
-                    .limits
-                    .survive
-                    .as_ref()
-                    .and_then(|text| text.parse().ok());
-                options.replication = match survive {
-                    Some(survive) => {
-                        survive.replication(nodes.iter().map(|node| node.region.as_str()))
-                    }
-                    None => u8::try_from(nodes.len())
-                        .unwrap_or(u8::MAX)
-                        .clamp(1, options.replication),
-                };
-            }
-            let maintenance = args.limits.maintenance();
-            let created = admin.create_keyspace_with_defaults(&args.name, &options, maintenance);
-            let created = created.await?;
+            let (options, maintenance) = (args.options(), args.limits.maintenance());
+            let created = if args.replication.is_some() {
+                admin
+                    .create_keyspace_with_defaults(&args.name, &options, maintenance)
+                    .await?
+            } else {
+                admin
+                    .create_growing_keyspace(&args.name, &options, maintenance)
+                    .await?
+            };
             warn_of_unused_options(&mut output, &created, args.limits.history, args.conflict);
             print_one(&mut output, &created, "created")?;
         }
@@ -248,16 +241,27 @@ pub(in crate::cli) async fn run(
 async fn alter(args: AlterArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let change = args.limits.change();
     let maintenance = args.limits.maintenance();
-    if change == KeyspaceChange::default() && maintenance == MaintenanceChange::default() {
+    if args.replication.is_none()
+        && change == KeyspaceChange::default()
+        && maintenance == MaintenanceChange::default()
+    {
         let hint = "specify at least one of --history, --ttl, --key-max-bytes, --value-max-bytes, --quota, \
-                    --split, --together, --evict-above, --survive, --leaders, --lease-reads";
+                    --split, --together, --evict-above, --survive, --leaders, --lease-reads, --replication";
         return Err(CliError::usage("nothing to change", hint));
     }
     let admin = client.admin();
     let sets_quota = change.quota_bytes.is_some_and(|bytes| bytes > 0);
     let mut altered = admin
-        .alter_keyspace_with(&args.name, change, maintenance)
+        .alter_keyspace_replicated(
+            &args.name,
+            args.replication.unwrap_or(0),
+            change,
+            maintenance,
+        )
         .await?;
+    if args.replication.is_some() {
+        output.notice("replicas change in the background; `quorate ranges` shows them");
+    }
     if sets_quota {
         altered = await_single_range(client, output, altered).await?;
     }

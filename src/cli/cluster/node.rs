@@ -22,7 +22,7 @@ pub(in crate::cli) enum NodeCommand {
     Replace(ReplaceArgs),
     /// Move all ranges off a node so that it can be stopped
     Drain(DrainArgs),
-    /// Permanently remove a drained node from the cluster
+    /// Permanently remove a drained or lost node from the cluster
     Remove(RemoveArgs),
     /// List the nodes (same as `quorate status`)
     #[command(after_help = "Example:\n  quorate node list")]
@@ -52,11 +52,12 @@ pub(in crate::cli) struct DrainArgs {
   quorate node drain 3
   quorate node remove 3
 
-The node's ID can never be reused. If the node has lost its data, use `quorate node replace`.")]
+The node's ID can never be reused. If the node is lost, use --force: it needs no drain and no spare
+node. If the command is interrupted, run it again.")]
 pub(in crate::cli) struct RemoveArgs {
     /// ID of the node to remove
     id: u64,
-    /// Remove a permanently unreachable node; hinted writes it holds for other nodes are lost
+    /// Rebuild an unreachable node's replicas on the others, and remove it; eventual writes that only it has are lost
     #[arg(long)]
     force: bool,
 }
@@ -95,11 +96,21 @@ fn map_rejection(error: ClientError) -> CliError {
 
 async fn remove(args: RemoveArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
-    client
-        .admin()
-        .remove_node(args.id, args.force)
-        .await
-        .map_err(map_rejection)?;
+    let mut last_step = String::new();
+    let removed = loop {
+        match client.admin().remove_node(args.id, args.force).await {
+            Err(error) if error.metadata("field") == Some("force") => {
+                let step = error.metadata("problem").unwrap_or_default();
+                if step != last_step && !output.is_json() {
+                    output.notice(step);
+                    step.clone_into(&mut last_step);
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            result => break result,
+        }
+    };
+    removed.map_err(map_rejection)?;
     if output.is_json() {
         output.json(&json!({"node": args.id, "removed": true}))?;
     } else {

@@ -3,6 +3,7 @@
 
 pub(crate) mod auto_merge;
 pub(crate) mod auto_split;
+pub(crate) mod dead_nodes;
 pub(crate) mod leader_balance;
 pub(crate) mod load_split;
 pub(crate) mod merges;

@@ -10,11 +10,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogError, CatalogView, apply_batch};
+use quorate_cluster::dead_nodes::with_dead;
 use quorate_cluster::moves::{
-    MOVES_VERSION, NO_NODE, with_handoff_finished, with_move_claimed, with_move_ended,
+    MOVES_VERSION, NO_NODE, owes_handoff, with_copy_finished, with_fill_finished,
+    with_handoff_finished, with_move_claimed, with_move_ended,
 };
 use quorate_cluster::placement::{Costs, PlannedMove, plan_moves};
 use quorate_cluster::replica_ids::node_of;
+use quorate_cluster::replication::with_replication_grown;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::RangeMove;
 use quorate_types::{NodeId, RangeId};
@@ -22,6 +25,7 @@ use tokio::time::Instant;
 
 use crate::group::Group;
 use crate::node::Inner;
+use crate::node::rebalance::dead_nodes::Downtimes;
 use crate::node::rebalance::range_costs::Surveys;
 use crate::node::reconcile::UPDATE_ATTEMPT_TIMEOUT;
 
@@ -87,12 +91,16 @@ impl Inner {
             (reachable.count() * 2 > desired.len(), false)
         } else {
             // The new replica may become leader before the old one is removed.
-            let is_removed = view.node(to).is_none_or(|node| node.removed);
+            let is_removed = view.node(to).is_none_or(|node| node.removed) || view.is_dead(to);
             (self.is_connected_to(to), is_removed)
         };
         let unreachable_for = group.move_state.silence(current.number, is_reachable);
-        if is_reachable && !is_removed {
-            group.start_membership_change(desired);
+        // A joint configuration can only be completed, even if its new voter has failed.
+        if is_reachable && !is_removed || voters.contains(&new_member) {
+            // Quorums grow with the move, and may need the new primary at once.
+            if !current.awaits_copy {
+                group.start_membership_change(desired);
+            }
         } else if (is_removed || unreachable_for >= UNREACHABLE_TIMEOUT)
             && group.is_stable_non_voter(new_member)
             && (to != NO_NODE || group.has_voters(voters))
@@ -130,28 +138,99 @@ impl Inner {
         });
     }
 
-    /// Updates the catalog for ranges that have moved away from this node and whose handoff is complete.
+    /// Records in the catalog the copies, fills and handoffs that this node has completed.
     pub(crate) async fn finish_handoffs(&self, view: &CatalogView) {
-        // Without an eventual store, a replica holds nothing that the others lack.
-        let has_left = |range: &RangeId| {
-            let leaves = view.moves(*range).leaving.contains(&self.node.0);
-            let eventual = self.eventual.get();
-            leaves && eventual.is_some_and(|eventual| eventual.has_handed_over(*range))
+        let Some(eventual) = self.eventual.get() else {
+            return;
         };
-        let left: Vec<RangeId> = view.moving().iter().copied().filter(has_left).collect();
-        if left.is_empty() {
+        let is_filling = |range: RangeId| view.moves(range).filling == self.node.0;
+        let is_copying = |range| {
+            view.moves(range)
+                .current
+                .is_some_and(|it| it.awaits_copy && it.to == self.node.0)
+        };
+        // The successors of such a range have inherited its postponed handoffs.
+        let is_ending = |range| {
+            view.range(range)
+                .is_some_and(|(_, it)| !it.lineage.successors.is_empty())
+        };
+        let ranges = view
+            .moving()
+            .iter()
+            .copied()
+            .chain(view.postponed_handoffs(self.node));
+        let finished: BTreeSet<RangeId> = ranges
+            .filter(|range| {
+                is_filling(*range) && eventual.is_filled(*range)
+                    || is_copying(*range) && eventual.has_copied(*range)
+                    || owes_handoff(view.moves(*range), self.node)
+                        && !is_ending(*range)
+                        && eventual.has_handed_over(*range)
+            })
+            .collect();
+        if finished.is_empty() {
             return;
         }
-        let leave =
-            |next: &wire::Catalog, range: &RangeId| with_handoff_finished(next, *range, self.node);
-        let change = |base: &wire::Catalog| apply_batch(base, &left, leave);
+        let finish = |next: &wire::Catalog, range: &RangeId| {
+            if is_copying(*range) {
+                Ok(with_copy_finished(next, *range))
+            } else if is_filling(*range) {
+                with_fill_finished(next, *range, self.node)
+            } else {
+                with_handoff_finished(next, *range, self.node)
+            }
+        };
+        let finished = Vec::from_iter(finished);
+        let change = |base: &wire::Catalog| apply_batch(base, &finished, finish);
         let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
         if let Err(error) = self.update_catalog(deadline, change).await {
             tracing::debug!(%error, "failed to record completed handoffs in the catalog");
         }
     }
 
-    /// On the meta leader, starts moves that empty draining nodes and balance the others.
+    /// Stores the successor of `view`, unless the catalog has changed and the decision must be made again.
+    /// Returns whether it did.
+    async fn replace_catalog(
+        &self,
+        view: &CatalogView,
+        next: Result<wire::Catalog, CatalogError>,
+    ) -> bool {
+        let change = |base: &wire::Catalog| {
+            if base.epoch != view.epoch() {
+                return Err(CatalogError::Refused("the catalog has changed".to_owned()));
+            }
+            next.clone()
+        };
+        let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+        let updated = self.update_catalog(deadline, change).await;
+        updated
+            .inspect_err(|error| tracing::debug!(%error, "failed to update the catalog"))
+            .is_ok()
+    }
+
+    /// On the meta leader, records which nodes are dead, and raises replication factors with the cluster's size.
+    pub(crate) async fn track_nodes(&self, view: &CatalogView, downtimes: &mut Downtimes) {
+        downtimes.measure(self, view);
+        if !self
+            .group(RangeId::META)
+            .is_some_and(|meta| meta.is_leader())
+        {
+            return;
+        }
+        if let Some(node) = downtimes.changed_node(self, view)
+            && let Ok(next) = with_dead(view.wire(), node, !view.is_dead(node))
+        {
+            if self.replace_catalog(view, Ok(next)).await && !view.is_dead(node) {
+                tracing::warn!(
+                    "node {node} stays unreachable; rebuilding its replicas on other nodes"
+                );
+            }
+        } else if let Some(next) = with_replication_grown(view) {
+            self.replace_catalog(view, Ok(next)).await;
+        }
+    }
+
+    /// On the meta leader, starts moves that repair ranges, empty draining nodes and balance the others.
     pub(crate) async fn start_moves(
         self: &Arc<Self>,
         view: &CatalogView,
@@ -168,7 +247,12 @@ impl Inner {
         if !is_due || view.cluster_version() < MOVES_VERSION {
             return;
         }
-        *last_check = Instant::now();
+        // The end of the last move may allow the next step of a resize.
+        if view.moving().is_empty() {
+            *last_check = Instant::now();
+        } else if let Some(overdue) = Instant::now().checked_sub(CHECK_INTERVAL) {
+            *last_check = overdue;
+        }
         let equal = Costs::default();
         let planned = plan_moves(view, surveys.costs().unwrap_or(&equal), |node| {
             self.is_connected_to(node)
@@ -176,26 +260,18 @@ impl Inner {
         // Wait for costs: balancing by count alone would undo the previous leader's cost-based placement.
         let is_required = |planned_move: &PlannedMove| {
             let source = view.node(planned_move.from);
-            planned_move.from == NO_NODE || source.is_some_and(|node| node.draining)
+            planned_move.to == NO_NODE
+                || planned_move.range == RangeId::META
+                || source.is_none_or(|node| node.draining || view.is_dead(node.id))
         };
         let needs_costs = surveys.costs().is_none() && !planned.iter().all(is_required);
         surveys.poll(self, view, needs_costs);
         if needs_costs || planned.is_empty() {
             return;
         }
-        let change = |base: &wire::Catalog| {
-            // A plan based on an older catalog must be made again.
-            if base.epoch != view.epoch() {
-                let reason = "the catalog has changed".to_string();
-                return Err(CatalogError::Refused(reason));
-            }
-            let begin = |next: &wire::Catalog, planned_move: &PlannedMove| planned_move.start(next);
-            apply_batch(base, &planned, begin)
-        };
-        let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-        match self.update_catalog(deadline, change).await {
-            Ok(_) => tracing::info!(moves = planned.len(), "started replica moves"),
-            Err(error) => tracing::debug!(%error, "failed to start replica moves"),
+        let next = apply_batch(view.wire(), &planned, |next, planned| planned.start(next));
+        if self.replace_catalog(view, next).await {
+            tracing::info!(moves = planned.len(), "started replica moves");
         }
     }
 }

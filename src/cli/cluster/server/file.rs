@@ -48,6 +48,8 @@ pub(super) struct ServerFile {
     pub(super) engine_memory_max_bytes: Option<u64>,
     pub(super) range_max_bytes: Option<u64>,
     pub(super) range_max_requests: Option<u64>,
+    #[serde(default, deserialize_with = "duration")]
+    pub(super) rebuild_after: Option<Duration>,
     pub(super) in_flight_max_bytes: Option<u64>,
     #[serde(default, deserialize_with = "audit")]
     pub(super) audit: Option<AuditPolicy>,
@@ -85,6 +87,12 @@ impl From<PeerEntry> for PeerOptions {
 /// Parses a region name with the same rules as the flag.
 fn region<'de, D: Deserializer<'de>>(text: D) -> Result<String, D::Error> {
     locality::region(&String::deserialize(text)?).map_err(D::Error::custom)
+}
+
+/// Parses a duration with the same syntax as in flags.
+fn duration<'de, D: Deserializer<'de>>(text: D) -> Result<Option<Duration>, D::Error> {
+    let duration = quorate_types::parse_duration(&String::deserialize(text)?);
+    duration.map(Some).map_err(D::Error::custom)
 }
 
 /// Parses an audit policy with the same syntax as the flag.

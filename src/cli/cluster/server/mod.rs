@@ -146,6 +146,9 @@ pub struct ServerArgs {
     /// Requests per second above which a range is split, in keyspaces with `--split auto` [default: 2500]
     #[arg(long, value_name = "N")]
     pub range_max_requests: Option<u64>,
+    /// Rebuild a node's replicas on the other nodes once it has been unreachable this long; 0 disables [default: 10m]
+    #[arg(long, value_name = "DURATION", env = "QUORATE_REBUILD_AFTER", value_parser = parse_duration)]
+    pub rebuild_after: Option<Duration>,
     /// Maximum total size of in-flight requests; above it, clients are told to retry [default: 64 MiB]
     #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     pub in_flight_max_bytes: Option<u64>,
@@ -356,6 +359,10 @@ impl ServerArgs {
                 .range_max_requests
                 .or(file.range_max_requests)
                 .unwrap_or(quorate_raft::RANGE_MAX_REQUESTS_DEFAULT),
+            rebuild_after: self
+                .rebuild_after
+                .or(file.rebuild_after)
+                .unwrap_or(quorate_raft::REBUILD_AFTER_DEFAULT),
             in_flight_max_bytes: self
                 .in_flight_max_bytes
                 .or(file.in_flight_max_bytes)
