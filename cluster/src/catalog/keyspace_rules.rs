@@ -338,6 +338,7 @@ mod tests {
             ..geography_with("zone", "us")
         };
         let settings = Settings {
+            chooses_replication: true,
             geography: Some(&geography),
             splitting: Some(Splitting::Auto),
             together: Some("/"),

@@ -8,6 +8,8 @@ mod delivery;
 mod grpc;
 mod requests;
 mod simulated;
+#[cfg(test)]
+mod tests;
 
 use std::fmt::Debug;
 use std::sync::{Arc, Weak};

@@ -97,6 +97,12 @@ pub enum Fault {
     ExpireLeaderLease(u64),
     /// A node is drained for a while.
     Drain(Node),
+    /// A keyspace, selected by an arbitrary number, gets this replication factor.
+    SetReplication(u64, u32),
+    /// A node is isolated and then loses power, for so long that its replicas are rebuilt.
+    Outage(Node),
+    /// A node and its disk are permanently lost.
+    LoseNode(Node),
     /// The last node, which is then not an initial member, joins the cluster.
     Join,
     /// A range splits. Both fields are arbitrary numbers.
@@ -167,12 +173,16 @@ impl Fault {
                 | Fault::SplitRange { .. }
                 | Fault::MergeRange { .. }
                 | Fault::Drain(_)
+                | Fault::SetReplication(..)
         )
     }
 
     /// Whether the fault permanently corrupts one copy of stored data.
     pub(crate) const fn corrupts_data(self) -> bool {
-        matches!(self, Fault::FlipBits(..) | Fault::MisdirectWrite(..))
+        matches!(
+            self,
+            Fault::FlipBits(..) | Fault::LoseNode(_) | Fault::MisdirectWrite(..)
+        )
     }
 }
 
@@ -428,6 +438,11 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
         Fault::SplitRange { keyspace, key } => world.begin_split(keyspace, key).await,
         Fault::MergeRange { keyspace, boundary } => world.begin_merge(keyspace, boundary).await,
         Fault::Join => world.join(),
+        Fault::SetReplication(keyspace, replicas) => {
+            world.change_replication(keyspace, replicas).await
+        }
+        Fault::Outage(node) => world.outage(at(node), planned.duration).await,
+        Fault::LoseNode(node) => world.lose(at(node)),
         Fault::BlockLinks(bits) => {
             world
                 .block_for(masked_links(&world, bits), planned.duration)
@@ -581,6 +596,9 @@ impl Fault {
             }
             Fault::StallDisk(node) => format!("node {}'s disk stalls", name(node)),
             Fault::Join => "the last node joins".to_owned(),
+            Fault::SetReplication(_, replicas) => format!("replication {replicas} requested"),
+            Fault::Outage(node) => format!("node {} has a long outage", name(node)),
+            Fault::LoseNode(node) => format!("node {} is permanently lost", name(node)),
             Fault::Drain(node) => format!("node {} is drained temporarily", name(node)),
             Fault::TransferLeadership(node) => {
                 format!("leadership is transferred to node {}", name(node))

@@ -39,6 +39,10 @@ const COLLECTION_DELAY: Duration = Duration::from_secs(17);
 const BURST_STEPS: usize = 8;
 const BURST_TIME_MAX: Duration = Duration::from_secs(2);
 
+/// One of this many seeds changes replication factors instead of injecting a fault.
+const RESIZE_PERIOD: u64 = 8;
+const RESIZE_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The simulated cluster, as the workload sees it.
 struct Cluster {
     world: SharedWorld,
@@ -164,6 +168,7 @@ impl Run {
         let node = self.rng.below(self.world.len() as u64) as usize;
         self.world.count_fault();
         match self.rng.below(8) {
+            _ if self.world.plan.seed % RESIZE_PERIOD == 1 => self.resize().await?,
             0 => self.idle_then_minority(node).await,
             1 | 2 => self.isolate(node).await,
             3 | 4 => self.stop(node).await,
@@ -294,6 +299,34 @@ impl Run {
         self.workers.iter_mut().for_each(Worker::end_sessions);
         self.burst().await;
         self.burst().await;
+    }
+
+    /// Takes one keyspace to a single replica or to all nodes, and back. The cluster counts as healthy.
+    async fn resize(&mut self) -> Result<(), String> {
+        let world = self.world.clone();
+        let catalog = world
+            .any_process()
+            .ok_or("no node is running")?
+            .raft
+            .catalog();
+        let keyspace = one_of(&mut self.rng, &Vec::from_iter(&catalog.keyspaces()[1..]));
+        let first = one_of(&mut self.rng, &[1, world.len() as u32]);
+        for replicas in [first, keyspace.options.replication.into()] {
+            let request = world.request_replication(&keyspace.name, replicas, None);
+            join(request, self.burst()).await;
+            self.burst().await;
+            let is_resized = || {
+                world.any_process().is_some_and(|process| {
+                    let catalog = process.raft.catalog();
+                    let mut ranges = catalog.keyspaces().iter().flat_map(|it| &it.ranges);
+                    ranges.all(|it| it.replicas.len() == catalog.wanted_replicas(it.id))
+                })
+            };
+            world
+                .eventually("all ranges are resized", RESIZE_TIMEOUT, is_resized)
+                .await?;
+        }
+        Ok(())
     }
 
     /// Makes a node late. It is still reachable, so the cluster counts as healthy.

@@ -28,6 +28,7 @@ mod obligations;
 mod plan;
 mod receipts;
 mod regions;
+mod replication;
 mod request;
 mod run;
 mod run_thread;

@@ -50,6 +50,8 @@ pub struct NodeSettings {
     pub followed_events_max: Option<usize>,
     /// Size at which ranges split automatically, where enabled. `None` uses the server's default.
     pub range_max_bytes: Option<u64>,
+    /// Time after which an unreachable node's replicas are rebuilt. `None` uses the server's default.
+    pub rebuild_after: Option<Duration>,
     /// The eventual store's options.
     pub eventual: EventualOptions,
     /// The gateway's limits.
@@ -183,6 +185,7 @@ impl NodeSettings {
             join,
             purge_entries: self.purge_entries,
             retained_entries: self.kept_entries,
+            rebuild_after: self.rebuild_after.unwrap_or(defaults.rebuild_after),
             range_max_bytes: self.range_max_bytes.unwrap_or(defaults.range_max_bytes),
             recent_events_max: self
                 .followed_events_max

@@ -280,6 +280,7 @@ impl Plan {
             generated.extend(join(seed, options.family, generated.len()));
         }
         generated.extend(wrong_clocks::plan(seed, options.family, generated.len()));
+        generated.extend(crate::replication::plan(seed, options.family, &generated));
         let faults = match &options.only {
             Some(only) => chosen(&generated, only),
             None => {
@@ -324,8 +325,15 @@ impl Plan {
 
     /// Whether ranges may split, merge or move.
     pub(crate) fn changes_topology(&self) -> bool {
-        let moves = |fault| matches!(fault, Fault::Move { .. } | Fault::Drain(_) | Fault::Join);
-        self.splits_ranges() || self.faults.iter().any(|planned| moves(planned.fault))
+        let moves = |fault| {
+            matches!(
+                fault,
+                Fault::Move { .. } | Fault::Drain(_) | Fault::Join | Fault::SetReplication(..)
+            )
+        };
+        self.splits_ranges()
+            || self.rebuild_after().is_some()
+            || self.faults.iter().any(|planned| moves(planned.fault))
     }
 
     /// The size of a WAL segment that holds the plan's largest log entry, or 0 if any segment does.

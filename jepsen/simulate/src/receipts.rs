@@ -200,7 +200,7 @@ impl World {
         if level.level() != v1::Level::Eventual {
             return Ok(());
         }
-        let replication = self.replication_of(keyspace);
+        let replication = self.plan.lowest_replication(keyspace);
         let required = match level.copies() {
             v1::Copies::All => replication,
             v1::Copies::Quorum => replication / 2 + 1,

@@ -231,6 +231,9 @@ async fn run_phases(world: &SharedWorld) -> Vec<Recorder> {
         clients.join().await;
     }
     world.heal_all().await;
+    if let Err(problem) = world.finish_replication_changes().await {
+        world.report_violation(problem);
+    }
     await_recovery(world).await;
     if plan.settings.interrupts_idle_cluster && world.can_take_more_faults() {
         interrupt_idle_cluster(world).await;

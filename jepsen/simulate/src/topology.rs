@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::v1;
-use quorate_types::limits::REPLICATION_DEFAULT;
+
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
@@ -13,14 +13,14 @@ use crate::node::{Process, node_id};
 use crate::request::encode_key;
 use crate::workload::Workload;
 use crate::workload::watches::watched_key;
-use crate::world::{DEFAULT_KEYSPACE, World};
+use crate::world::World;
 
 /// Split keys are chosen below this number, among the keys that most runs use.
 const SPLIT_KEYS: u64 = 30;
 /// Length of the keyspace ID at the start of an encoded key.
 const KEYSPACE_BYTES: usize = 4;
 /// Timeout of an operator's request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl World {
     pub(crate) fn any_process(&self) -> Option<Process> {
@@ -160,14 +160,6 @@ impl World {
         catalog.keyspace(keyspace).map_or(0, |it| it.ranges.len())
     }
 
-    /// The replication factor of a keyspace.
-    pub(crate) fn replication_of(&self, keyspace: &str) -> usize {
-        match keyspace {
-            DEFAULT_KEYSPACE => usize::from(REPLICATION_DEFAULT),
-            _ => self.plan.settings.replication as usize,
-        }
-    }
-
     /// Starts draining a node, or cancels the drain.
     pub(crate) async fn drain(&self, at: usize, begin: bool) {
         let Some(process) = self.any_process().filter(|_| !self.has_corrupt_node()) else {
@@ -188,7 +180,8 @@ impl World {
 
     /// Checks that all started moves, splits and merges have completed.
     pub(crate) fn check_changes_complete(&self) -> Result<(), String> {
-        let Some(process) = self.any_process().filter(|_| !self.has_corrupt_node()) else {
+        let must_complete = !self.has_corrupt_node() || self.lost.get().is_some();
+        let Some(process) = self.any_process().filter(|_| must_complete) else {
             return Ok(());
         };
         let catalog = process.raft.catalog();
@@ -202,7 +195,13 @@ impl World {
                 let (from, to) = (current.from, current.to);
                 return Err(format!("range {range} is moving from node {from} to {to}"));
             }
-            if let Some(node) = moves.leaving.first() {
+            let (replicas, wanted) = (catalog.replicas(range), catalog.wanted_replicas(range));
+            if replicas.len() != wanted || moves.filling != 0 {
+                return Err(format!(
+                    "range {range} should have {wanted} filled replicas: {replicas:?}, {moves:?}"
+                ));
+            }
+            if let Some(node) = moves.leaving.first().or(moves.absent.first()) {
                 return Err(format!("node {node} has not handed off range {range}"));
             }
         }

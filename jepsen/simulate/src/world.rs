@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -95,6 +95,8 @@ pub(crate) struct World {
     pub(crate) situations: Arc<Mutex<Situations>>,
     /// Why the run lacks the evidence for a verdict.
     pub(crate) inconclusive: Mutex<Vec<String>>,
+    /// The node that is permanently lost. It also counts as corrupt.
+    pub(crate) lost: OnceLock<usize>,
     members: Vec<Mutex<Member>>,
     rng: Mutex<SeededRng>,
     snapshots: Snapshots,
@@ -185,6 +187,7 @@ impl World {
             truth,
             situations,
             ledger: Mutex::default(),
+            lost: OnceLock::new(),
             inconclusive: Mutex::default(),
             snapshots,
             partitions: Mutex::default(),
@@ -523,7 +526,8 @@ impl World {
         let incarnation = {
             let mut member = self.members[at].lock();
             let runs = member.process.is_some() || member.starting.is_some();
-            let stays_down = member.corrupt && self.healed.load(Ordering::Relaxed);
+            let stays_down = member.corrupt && self.healed.load(Ordering::Relaxed)
+                || self.lost.get() == Some(&at);
             let finished = self.finished.load(Ordering::Relaxed) || stays_down;
             let waits = at >= self.plan.initial_members() && !self.joins.load(Ordering::Relaxed);
             if runs || finished || waits || member.disk.is_powered_off() {
@@ -610,6 +614,7 @@ impl World {
             purge_entries: settings.purge_entries,
             kept_entries: settings.kept_entries,
             followed_events_max: None,
+            rebuild_after: self.plan.rebuild_after(),
             range_max_bytes: Some(settings.split_bytes).filter(|bytes| *bytes > 0),
             eventual: EventualOptions {
                 absorb_keys_max: settings.absorb_keys_max,

@@ -46,6 +46,7 @@ async fn create(gateway: &Gateway, name: &str, mode: &str, conflict: &str) {
 async fn start_cluster(seed: u64, alive: &tokio::sync::watch::Receiver<()>) -> Vec<Process> {
     let settings = NodeSettings {
         nodes: NODES,
+        rebuild_after: None,
         has_regions: false,
         seed,
         segment_bytes: 1 << 20,

@@ -48,6 +48,7 @@ impl Cluster {
             name,
             settings: NodeSettings {
                 nodes,
+                rebuild_after: None,
                 has_regions: nodes > 1,
                 seed,
                 segment_bytes: 256 << 10,

@@ -42,6 +42,7 @@ mod pipelines;
 mod private_positions;
 mod receipts;
 mod replays;
+mod replication;
 mod reused_request_ids;
 mod scaling;
 mod scans;

@@ -365,6 +365,7 @@ impl TestCluster {
             move |_: RangeId, _: &Bytes, deltas: &[Bytes]| ledger.lock().record_dots(deltas);
         NodeSettings {
             nodes: NODES,
+            rebuild_after: None,
             has_regions: false,
             seed: self.seed,
             segment_bytes: settings.segment_bytes,

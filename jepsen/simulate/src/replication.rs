@@ -1,0 +1,248 @@
+//! Changes of the replication factor, outages that outlast the rebuild delay, and permanent node loss.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_cluster::placement::all_ranges;
+use quorate_proto::v1;
+use quorate_storage::disk::sim::SeededRng;
+use quorate_types::limits::REPLICATION_DEFAULT;
+use tokio::time::{Instant, sleep};
+
+use crate::faults::{Fault, ScheduledFault};
+use crate::node::{node_id, node_index};
+use crate::plan::{Family, Plan, TIME_DEFAULT, one_of};
+use crate::situations::Situation;
+use crate::topology::REQUEST_TIMEOUT;
+use crate::world::{DEFAULT_KEYSPACE, World};
+
+/// So short that ordinary faults also start rebuilds.
+const REBUILD_AFTER: Duration = Duration::from_millis(1_200);
+/// The first part of an outage, in which the node accepts writes that no other node gets.
+const ISOLATION_TIME: Duration = Duration::from_millis(700);
+/// Maximum time for all ranges of a healed cluster to get their replicas. They take turns.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A seed's faults of this module, numbered after the `planned` ones.
+pub(crate) fn plan(seed: u64, family: Family, planned: &[ScheduledFault]) -> Vec<ScheduledFault> {
+    let mut rng = SeededRng::new(seed ^ 0x4e91);
+    let percent = match family {
+        Family::Topology => 50,
+        Family::All | Family::Regions => 15,
+        _ => 0,
+    };
+    let mut faults = Vec::new();
+    if rng.percent(percent) {
+        let node = rng.next_u64();
+        faults.push(one_of(
+            &mut rng,
+            &[Fault::Outage(node), Fault::LoseNode(node)],
+        ));
+    }
+    let loses_copy = planned
+        .iter()
+        .map(|it| it.fault)
+        .chain(faults.clone())
+        .any(Fault::corrupts_data);
+    let factors: &[u32] = if loses_copy {
+        &[3, 4, 5]
+    } else {
+        &[1, 1, 2, 3, 4, 5]
+    };
+    if rng.percent(percent) {
+        for _ in 0..2 + rng.below(5) {
+            faults.push(Fault::SetReplication(
+                rng.below(2),
+                one_of(&mut rng, factors),
+            ));
+        }
+    }
+    let numbered = faults.into_iter().zip(planned.len()..);
+    numbered
+        .map(|(fault, number)| ScheduledFault {
+            number,
+            at: Duration::from_millis(rng.below(TIME_DEFAULT.as_millis() as u64 * 3 / 4)),
+            duration: Duration::from_millis(1_000 + rng.below(4_000)),
+            fault,
+        })
+        .collect()
+}
+
+impl Plan {
+    /// The nodes' rebuild delay, if the plan needs a short one.
+    pub(crate) fn rebuild_after(&self) -> Option<Duration> {
+        let needs_rebuild =
+            |it: &ScheduledFault| matches!(it.fault, Fault::Outage(_) | Fault::LoseNode(_));
+        self.faults
+            .iter()
+            .any(needs_rebuild)
+            .then_some(REBUILD_AFTER)
+    }
+
+    fn selected_keyspace(&self, choice: u64) -> &'static str {
+        let index = (choice as usize).checked_rem(self.workloads.len());
+        index.map_or(DEFAULT_KEYSPACE, |at| self.workloads[at].keyspace())
+    }
+
+    /// The lowest replication factor that a keyspace has during the run.
+    pub(crate) fn lowest_replication(&self, keyspace: &str) -> usize {
+        let initial = match keyspace {
+            DEFAULT_KEYSPACE => usize::from(REPLICATION_DEFAULT),
+            _ => self.settings.replication as usize,
+        };
+        let later = self.faults.iter().filter_map(|it| match it.fault {
+            Fault::SetReplication(choice, replicas)
+                if self.selected_keyspace(choice) == keyspace =>
+            {
+                Some(replicas as usize)
+            }
+            Fault::LoseNode(_) => Some(self.initial_members() - 1),
+            _ => None,
+        });
+        later.fold(initial, usize::min)
+    }
+}
+
+impl World {
+    /// Requests another replication factor, unless a corrupt node could block the change.
+    pub(crate) async fn change_replication(&self, keyspace: u64, replicas: u32) {
+        if !self.has_corrupt_node() || self.lost.get().is_some() {
+            self.request_replication(self.plan.selected_keyspace(keyspace), replicas, None)
+                .await;
+        }
+    }
+
+    /// Asks any node to alter a keyspace. It refuses a factor that the nodes cannot provide.
+    pub(crate) async fn request_replication(
+        &self,
+        name: &str,
+        replication: u32,
+        geography: Option<v1::Geography>,
+    ) {
+        let Some(process) = self.any_process() else {
+            return;
+        };
+        let request = v1::AlterKeyspaceRequest {
+            name: name.to_owned(),
+            options: Some(v1::KeyspaceOptions {
+                replication,
+                ..v1::KeyspaceOptions::default()
+            }),
+            geography,
+            ..v1::AlterKeyspaceRequest::default()
+        };
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let altered = process
+            .gateway
+            .boxed()
+            .alter_keyspace(request, deadline)
+            .await;
+        self.reach_if(altered.is_ok(), Situation::ReplicationChanged);
+        let status = altered.map_or_else(|error| error.to_string(), |_| "accepted".to_owned());
+        self.trace
+            .line(|| format!("replication {replication} for keyspace {name}: {status}"));
+    }
+
+    /// See [`Fault::Outage`].
+    pub(crate) async fn outage(self: &Arc<Self>, at: usize, duration: Duration) {
+        let links = self.links_where(|from, to| from == at || to == at);
+        self.block_for(links, ISOLATION_TIME).await;
+        self.cut_power(at);
+        self.restart_after(at, duration);
+        sleep(duration).await;
+        let mut processes = self.all().filter_map(|other| self.process(other));
+        self.reach_if(
+            processes.any(|it| it.raft.catalog().is_dead(node_id(at))),
+            Situation::NodeDeclaredDead,
+        );
+    }
+
+    /// See [`Fault::LoseNode`]. Does nothing if a disk is already corrupt.
+    pub(crate) fn lose(&self, at: usize) {
+        if self.mark_corrupt(at) && self.lost.set(at).is_ok() {
+            self.cut_power(at);
+        }
+    }
+
+    /// After healing, removes the lost node as an operator would, and waits until all ranges have their size.
+    pub(crate) async fn finish_replication_changes(&self) -> Result<(), String> {
+        let deadline = Instant::now() + REPAIR_TIMEOUT;
+        while let Some(lost) = self.lost.get()
+            && let Err(problem) = self.remove_lost(*lost).await
+        {
+            if Instant::now() >= deadline {
+                return Err(format!(
+                    "lost node {} is not removed: {problem}; {:?}",
+                    lost + 1,
+                    self.check_changes_complete()
+                ));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        let is_resizing = || {
+            self.any_process().is_some_and(|process| {
+                let catalog = process.raft.catalog();
+                all_ranges(&catalog)
+                    .into_iter()
+                    .any(|it| catalog.replicas(it).len() != catalog.wanted_replicas(it))
+            })
+        };
+        // The final checks report what is left.
+        while is_resizing() && self.check_changes_complete().is_err() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    async fn remove_lost(&self, lost: usize) -> Result<(), String> {
+        let process = self.any_process().ok_or("no node is running")?;
+        let deadline = || Instant::now() + REQUEST_TIMEOUT;
+        let catalog = process
+            .raft
+            .confirmed_catalog(deadline())
+            .await
+            .ok_or("the catalog is unavailable")?;
+        if catalog.node(node_id(lost)).is_none() {
+            return Ok(());
+        }
+        let gateway = process.gateway.boxed();
+        for node in catalog
+            .nodes()
+            .iter()
+            .filter(|it| it.draining && node_index(it.id) != lost)
+        {
+            let request = v1::DrainNodeRequest {
+                node: node.id.0,
+                cancel: true,
+            };
+            gateway
+                .drain_node(&request, deadline())
+                .await
+                .map_err(|error| error.to_string())?;
+        }
+        let remaining = catalog.nodes().len() as u32 - 1;
+        for keyspace in catalog
+            .keyspaces()
+            .iter()
+            .filter(|it| u32::from(it.options.replication) > remaining)
+        {
+            let no_goal = v1::Geography {
+                survive: Some(String::new()),
+                ..v1::Geography::default()
+            };
+            self.request_replication(&keyspace.name, remaining, Some(no_goal))
+                .await;
+        }
+        let request = v1::RemoveNodeRequest {
+            node: node_id(lost).0,
+            force: true,
+        };
+        gateway
+            .remove_node(&request, deadline())
+            .await
+            .map_err(|error| error.to_string())?;
+        self.reach(Situation::LostNodeRemoved);
+        Ok(())
+    }
+}
