@@ -119,9 +119,16 @@ class Driver:
                 CLIENTS / "typescript/dist/tests/conformance-driver.js",
             ],
         }[name]
-        self.process = subprocess.Popen(
-            command, env=cluster.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-        )
+        self.log = cluster.home / f"{name}.log"
+        with self.log.open("a") as log:
+            self.process = subprocess.Popen(
+                command,
+                env=cluster.environment,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                text=True,
+            )
 
     def __repr__(self):
         return self.name
@@ -139,8 +146,8 @@ class Driver:
         options = {"endpoints": cluster.endpoints, "certs_dir": str(cluster.ca_only), "token": cluster.token}
         self("connect", **{**options, "timeout_ms": REQUEST_TIMEOUT_MS, **overrides})
 
-    def follow(self, prefix, cache_dir, max_age_ms=3_600_000):
-        self("follow", key=prefix, cache_dir=str(cache_dir / self.name), max_age_ms=max_age_ms)
+    def follow(self, prefix, cache_dir, max_age_ms=3_600_000, keyspace=KEYSPACE):
+        self("follow", keyspace, key=prefix, cache_dir=str(cache_dir / self.name), max_age_ms=max_age_ms)
 
     def expect(self, op, expected, **arguments):
         """Waits until a command returns `expected`."""
@@ -149,6 +156,6 @@ class Driver:
     def stop(self):
         try:
             self.process.communicate(timeout=DEADLINE_SECONDS)
-            assert self.process.returncode == 0, self
+            assert self.process.returncode == 0, self.log.read_text()
         finally:
             self.process.kill()

@@ -3,10 +3,13 @@ package quorate
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"iter"
+	"log/slog"
 	"maps"
 	"os"
+	"runtime"
 	"slices"
 	"sync"
 	"time"
@@ -18,6 +21,8 @@ const (
 	// The delay between an event and the next read, so that one read covers a burst of changes.
 	configDebounceDelay = 50 * time.Millisecond
 	cacheMaxAgeDefault  = 24 * time.Hour
+	// The interval at which the warning about an unchanged problem is repeated.
+	configWarningInterval = time.Minute
 )
 
 // ConfigValues is one immutable version of a configuration. Names are relative to the prefix, such as "db/host".
@@ -54,11 +59,13 @@ type ConfigOptions struct {
 	// concurrently. If it returns an error, the previous values stay, the instance is unhealthy, and the call is retried
 	// within 4 s. It must not call Close.
 	OnChange func(*ConfigValues) error
-	// CacheDir is the directory of the last-known-good copy, which is used if the cluster is unavailable at startup.
-	// Defaults to QUORATE_CACHE, then to no copy. The copy holds secrets in plaintext.
+	// CacheDir is the directory of the last-known-good copy, which is used at startup if the cluster has no values that
+	// work. Defaults to QUORATE_CACHE, then to no copy. The copy holds secrets in plaintext.
 	CacheDir string
 	// CacheMaxAge is the maximum age of a usable copy. Defaults to 24 h.
 	CacheMaxAge time.Duration
+	// Logger receives warnings, such as that the values are no longer up to date. Defaults to slog.Default().
+	Logger *slog.Logger
 }
 
 // ConfigStatus describes how current a live configuration is.
@@ -74,7 +81,7 @@ type ConfigStatus struct {
 }
 
 // LiveConfig is a configuration that is kept current in the background. It keeps its values while the cluster is
-// unavailable. It is safe for concurrent use.
+// unavailable or awaits a restore. It is safe for concurrent use.
 type LiveConfig struct {
 	reader   *configReader
 	reporter *configReporter
@@ -84,6 +91,10 @@ type LiveConfig struct {
 	isDelivered bool
 	cancel      context.CancelFunc
 	tasks       sync.WaitGroup
+	logger      *slog.Logger
+	// The kind of problem that was last logged, and when.
+	warned   string
+	warnedAt time.Time
 
 	mu     sync.Mutex
 	values *ConfigValues
@@ -105,11 +116,15 @@ func (c *Client) LiveConfig(ctx context.Context, prefix string, options ConfigOp
 	}
 	l := &LiveConfig{reader: reader, reporter: &configReporter{changed: newWakeup()}, onChange: options.OnChange}
 	l.status.Instance = reader.instance
+	l.logger = cmp.Or(options.Logger, slog.Default()).With("prefix", reader.prefix)
 	if dir := firstNonEmpty(options.CacheDir, os.Getenv("QUORATE_CACHE")); dir != "" {
 		l.cache = newConfigCopy(dir, cmp.Or(options.CacheMaxAge, cacheMaxAgeDefault), c, reader.prefix)
 	}
 	if err := l.open(ctx); err != nil {
 		return nil, err
+	}
+	if len(l.values.values) == 0 {
+		l.logger.Warn("the configuration prefix is empty; check the prefix, the keyspace and the endpoints")
 	}
 	ctx, l.cancel = context.WithCancel(c.link.lifetime)
 	changed := newWakeup()
@@ -145,9 +160,26 @@ func (l *LiveConfig) ReportFailure(detail string) {
 func (l *LiveConfig) ReportHealthy() { l.reporter.setFailure("") }
 
 // Close stops following the prefix, and removes the instance's report. The values remain readable.
+//
+// Call it before the client is closed and the process exits: a rollout takes an instance that disappears for a crash.
 func (l *LiveConfig) Close() {
+	if isPanicking() {
+		l.ReportFailure("the program panicked")
+	}
 	l.cancel()
 	l.tasks.Wait()
+}
+
+// isPanicking reports whether a panic is running the deferred calls. Unlike recover, it does not stop the panic.
+func isPanicking() bool {
+	callers := make([]uintptr, 16)
+	frames := runtime.CallersFrames(callers[:runtime.Callers(0, callers)])
+	for {
+		frame, hasMore := frames.Next()
+		if isPanic := frame.Function == "runtime.gopanic"; isPanic || !hasMore {
+			return isPanic
+		}
+	}
 }
 
 // Format implements fmt.Formatter. It omits the values, which may be secrets.
@@ -157,53 +189,89 @@ func (l *LiveConfig) Format(out fmt.State, _ rune) {
 
 // open delivers the first version, from the cluster or else from the copy.
 func (l *LiveConfig) open(ctx context.Context) error {
-	version, err := l.reader.read(ctx)
-	if err == nil {
-		return l.accept(version)
-	}
-	if l.cache == nil || !isRetryable(err) {
+	if l.cache == nil {
+		_, err := l.refresh(ctx)
 		return err
 	}
-	version, problem := l.cache.load()
-	if problem != nil {
+	saved, problem := l.cache.load()
+	l.reader.applied = saved
+	isRejected, err := l.refresh(ctx)
+	switch {
+	case problem != nil && isRetryable(err):
 		return fmt.Errorf("%w; no usable last-known-good copy: %w", err, problem)
+	case err == nil, problem != nil, errors.Is(err, context.Canceled), errors.Is(err, ErrClosed),
+		hasReason(err, "PERMISSION_DENIED"), hasReason(err, "FIELD_INVALID"),
+		isRejected && (len(saved.values) == 0 || maps.Equal(saved.values, l.reader.applied.values)):
+		return err
 	}
-	problem = l.deliver(version)
-	l.status.Cached, l.status.Err = true, err
-	return problem
+	if err := l.deliver(saved); err != nil {
+		return err
+	}
+	l.status.Cached = true
+	l.recordOutdated(isRejected, err)
+	return nil
 }
 
 func (l *LiveConfig) follow(ctx context.Context, changed wakeup) {
-	for {
+	for ctx.Err() == nil {
 		changed.wait(ctx, configRefreshInterval)
 		wait(ctx, configDebounceDelay)
-		version, err := l.reader.read(ctx)
-		if ctx.Err() != nil {
-			return
-		}
-		if err == nil {
-			err = l.accept(version)
-		}
-		if err != nil {
-			l.setError(err)
+		if isRejected, err := l.refresh(ctx); err != nil && ctx.Err() == nil {
+			l.recordOutdated(isRejected, err)
 		}
 	}
 }
 
-// accept delivers, reports and saves a version from the cluster. It returns the error of OnChange.
-func (l *LiveConfig) accept(version configVersion) error {
-	err := l.deliver(version)
-	if version.progress != nil {
-		l.reporter.setProgress(version.progress, err != nil)
+// refresh reads, delivers, reports and saves a version. isRejected means that the error is from OnChange.
+func (l *LiveConfig) refresh(ctx context.Context) (isRejected bool, err error) {
+	version, err := l.reader.read(ctx)
+	if err == errReplaced {
+		l.reporter.setProgress(&configProgress{}, detailAwaitsRestore)
 	}
 	if err != nil {
-		return err
+		return false, err
+	}
+	rejection := ""
+	if err = l.deliver(version); err != nil {
+		rejection = detailRejected
+	}
+	if version.progress != nil {
+		l.reporter.setProgress(version.progress, rejection)
+	}
+	if err != nil {
+		return true, err
 	}
 	if l.cache != nil && !version.isStaged() {
 		err = l.cache.save(version)
 	}
+	if l.setError(err); err != nil {
+		l.warn("save", err.Error())
+	} else {
+		l.warned = ""
+	}
+	return false, nil
+}
+
+func (l *LiveConfig) recordOutdated(isRejected bool, err error) {
 	l.setError(err)
-	return nil
+	kind, cause := "refused", err.Error()
+	switch {
+	case isRejected:
+		// The error of OnChange may quote a secret.
+		kind, cause = "rejected", detailRejected
+	case err == errReplaced:
+		kind = "replaced"
+	case isRetryable(err):
+		kind = "unavailable"
+	}
+	l.warn(kind, "the configuration is no longer up to date; keeping the last values that worked: "+cause)
+}
+
+func (l *LiveConfig) warn(kind, warning string) {
+	if kind != l.warned || time.Since(l.warnedAt) >= configWarningInterval {
+		l.warned, l.warnedAt = kind, time.Now()
+		l.logger.Warn(warning)
+	}
 }
 
 func (l *LiveConfig) deliver(version configVersion) error {

@@ -40,6 +40,7 @@ func newConfigCopy(dir string, maxAge time.Duration, client *Client, prefix stri
 	return &configCopy{name: name, path: filepath.Join(dir, name+".config"), maxAge: maxAge}
 }
 
+// load also returns the content of a copy that is too old, along with the error.
 func (c *configCopy) load() (configVersion, error) {
 	version := configVersion{values: map[string]string{}}
 	content, err := readLimited(c.path, copyBytesMax)
@@ -51,21 +52,22 @@ func (c *configCopy) load() (configVersion, error) {
 		return version, fmt.Errorf("%s is corrupt", c.path)
 	}
 	version.readAt = time.UnixMicro(int64(wire.AtRevision))
-	if age := time.Since(version.readAt); age < 0 || age > c.maxAge {
-		return version, fmt.Errorf("%s is too old, or dated in the future", c.path)
-	}
+	version.incarnation = wire.KeyspaceIncarnation
 	for _, entry := range wire.Entries {
 		version.values[string(entry.Key)] = string(entry.Value)
+	}
+	if age := time.Since(version.readAt); age < 0 || age > c.maxAge {
+		return version, fmt.Errorf("%s is too old, or dated in the future", c.path)
 	}
 	return version, nil
 }
 
 func (c *configCopy) save(version configVersion) error {
 	isRecent := version.readAt.Sub(c.saved.readAt) < min(copyRewriteInterval, c.maxAge/4)
-	if isRecent && maps.Equal(version.values, c.saved.values) {
+	if isRecent && version.incarnation == c.saved.incarnation && maps.Equal(version.values, c.saved.values) {
 		return nil
 	}
-	wire := &pb.ScanResponse{AtRevision: uint64(version.readAt.UnixMicro())}
+	wire := &pb.ScanResponse{AtRevision: uint64(version.readAt.UnixMicro()), KeyspaceIncarnation: version.incarnation}
 	for name, value := range version.values {
 		wire.Entries = append(wire.Entries, &pb.KeyValue{Key: []byte(name), Value: []byte(value)})
 	}

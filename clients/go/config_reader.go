@@ -1,9 +1,11 @@
 package quorate
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"os"
 	"regexp"
@@ -11,6 +13,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	pb "quorate/internal/proto"
 )
 
 const (
@@ -21,10 +25,18 @@ const (
 
 var unsafeInName = regexp.MustCompile(`[^A-Za-z0-9._-]`)
 
+var errReplaced = &Error{
+	Effect: EffectNone, Retryable: true,
+	Message: "the cluster or keyspace was replaced, and lacks this configuration; " +
+		"run `quorate backup restore`, or `quorate config apply` without stages",
+}
+
 // configVersion is the result of one read of a configuration.
 type configVersion struct {
 	values map[string]string
 	readAt time.Time
+	// Identifies the keyspace; 0 if it is unknown.
+	incarnation uint64
 	// Nil if the values are from the copy, or the user may not read the metadata.
 	progress *configProgress
 }
@@ -35,6 +47,8 @@ type configProgress struct {
 	// Rollout is the rollout that has selected the instance, or 0.
 	Rollout uint64 `json:"rollout"`
 	Round   uint64 `json:"round"`
+	// Whether a rollout is running, with or without this instance.
+	isRollingOut bool
 }
 
 func (v configVersion) isStaged() bool { return v.progress != nil && v.progress.Rollout != 0 }
@@ -44,6 +58,8 @@ type configReader struct {
 	client                *Client
 	prefix, dir, instance string
 	deniedUntil           time.Time
+	// The applied values that were last read, from the cluster or from the copy.
+	applied configVersion
 }
 
 func newConfigReader(client *Client, prefix string) (*configReader, error) {
@@ -51,20 +67,24 @@ func newConfigReader(client *Client, prefix string) (*configReader, error) {
 		return nil, invalid("prefix", "must not start with `/` or `%s`", reservedPrefix)
 	}
 	prefix = strings.TrimRight(prefix, "/")
-	escaped := unsafeInName.ReplaceAllStringFunc(prefix, func(character string) (code string) {
-		for _, part := range []byte(character) {
-			code += fmt.Sprintf("%%%02X", part)
-		}
-		return code
-	})
 	if prefix != "" {
 		prefix += "/"
 	}
 	host, _ := os.Hostname() // The name is unique without it.
 	return &configReader{
-		client: client, prefix: prefix, dir: reservedPrefix + "config/prefix/" + firstNonEmpty(escaped, "%") + "/",
+		client: client, prefix: prefix, dir: metadataDir(prefix),
 		instance: fmt.Sprintf("%.*s-%08x", hostCharsMax, unsafeInName.ReplaceAllString(host, "-"), rand.Uint32()),
 	}, nil
+}
+
+func metadataDir(prefix string) string {
+	escaped := unsafeInName.ReplaceAllStringFunc(strings.TrimSuffix(prefix, "/"), func(character string) (code string) {
+		for _, part := range []byte(character) {
+			code += fmt.Sprintf("%%%02X", part)
+		}
+		return code
+	})
+	return reservedPrefix + "config/prefix/" + firstNonEmpty(escaped, "%") + "/"
 }
 
 func (r *configReader) rolloutKey() string { return r.dir + "rollout" }
@@ -79,10 +99,19 @@ func (r *configReader) read(ctx context.Context) (configVersion, error) {
 			return version, err
 		}
 		version.progress = progress
-		if version.values, err = r.scan(ctx, r.prefix); err != nil || !version.isStaged() {
+		values, page, err := r.scan(ctx, r.prefix)
+		if err == nil {
+			err = r.checkComplete(ctx, values, page)
+		}
+		if err != nil {
 			return version, err
 		}
-		staged, err := r.scan(ctx, fmt.Sprintf("%sstaged/%d/", r.dir, progress.Rollout))
+		version.values, version.incarnation = values, cmp.Or(page.KeyspaceIncarnation, r.applied.incarnation)
+		if r.applied = version; !version.isStaged() {
+			return version, nil
+		}
+		version.values = maps.Clone(values)
+		staged, _, err := r.scan(ctx, fmt.Sprintf("%sstaged/%d/", r.dir, progress.Rollout))
 		if err != nil {
 			return version, err
 		}
@@ -120,9 +149,11 @@ func (r *configReader) readProgress(ctx context.Context) (*configProgress, uint6
 	var record struct {
 		ID, Round uint64
 		Selected  []string
+		State     string
 	}
 	if json.Unmarshal(rollout.Value, &record) == nil {
 		progress.Round = record.Round
+		progress.isRollingOut = slices.Contains([]string{"checking", "updating", "baking"}, record.State)
 		if slices.Contains(record.Selected, r.instance) {
 			progress.Rollout = record.ID
 		}
@@ -130,19 +161,61 @@ func (r *configReader) readProgress(ctx context.Context) (*configProgress, uint6
 	return progress, rollout.Revision, nil
 }
 
-func (r *configReader) scan(ctx context.Context, prefix string) (map[string]string, error) {
-	values, size := map[string]string{}, 0
-	for entry, err := range r.client.Scan(ctx, prefix, linearizable) {
-		if err != nil {
-			return nil, err
-		}
-		if entry.Key == prefix || prefix == "" && strings.HasPrefix(entry.Key, reservedPrefix) {
-			continue
-		}
-		if size += len(entry.Key) + len(entry.Value); size > configBytesMax {
-			return nil, invalid("prefix", "holds more than %d bytes; use a longer prefix", configBytesMax)
-		}
-		values[entry.Key[len(prefix):]] = string(entry.Value)
+// checkComplete returns errReplaced if another keyspace lacks a known name, and neither a restore nor a step explains
+// that.
+func (r *configReader) checkComplete(ctx context.Context, values map[string]string, page *pb.ScanResponse) error {
+	known := r.applied
+	switch {
+	case page.KeyspaceIncarnation == 0 || page.KeyspaceIncarnation == known.incarnation || len(known.values) == 0:
+		return nil
+	case len(values) == 0:
+		return errReplaced
+	case known.incarnation == 0 || page.IsRestored:
+		return nil
 	}
-	return values, nil
+	hasStep := map[string]bool{}
+	for name := range known.values {
+		_, isExplained := values[name]
+		for bundle := r.prefix + name; !isExplained; isExplained = hasStep[bundle] {
+			if bundle == "" {
+				return errReplaced
+			}
+			bundle = bundle[:strings.LastIndex(bundle[:len(bundle)-1], "/")+1]
+			if _, isKnown := hasStep[bundle]; !isKnown {
+				head, err := r.client.Get(ctx, metadataDir(bundle)+"head", linearizable)
+				if err != nil && !hasReason(err, "PERMISSION_DENIED") {
+					return err
+				}
+				hasStep[bundle] = err == nil && head.Revision != 0 && head.Revision <= page.AtRevision
+			}
+		}
+	}
+	return nil
+}
+
+// scan returns the values and the last page.
+func (r *configReader) scan(ctx context.Context, prefix string) (map[string]string, *pb.ScanResponse, error) {
+	values, size, pageToken := map[string]string{}, 0, []byte(nil)
+	for {
+		request := &pb.ScanRequest{
+			Keyspace: r.client.keyspace, Prefix: []byte(prefix), PageToken: pageToken,
+			Consistency: &pb.Consistency{Rungs: []*pb.Rung{{Level: pb.Level_LEVEL_LINEARIZABLE}}},
+		}
+		page, err := run(ctx, r.client, request, RequestID{}, services.Scan)
+		if err != nil {
+			return nil, nil, err
+		}
+		for _, entry := range page.Entries {
+			if key := string(entry.Key); key != prefix && (prefix != "" || !strings.HasPrefix(key, reservedPrefix)) {
+				size += len(key) + len(entry.Value)
+				values[key[len(prefix):]] = string(entry.Value)
+			}
+		}
+		if size > configBytesMax {
+			return nil, nil, invalid("prefix", "holds more than %d bytes; use a longer prefix", configBytesMax)
+		}
+		if pageToken = page.NextPageToken; len(pageToken) == 0 {
+			return values, page, nil
+		}
+	}
 }

@@ -12,6 +12,11 @@ import (
 const (
 	reportTTL      = 10 * time.Second
 	detailCharsMax = 200
+	// The last report of an instance that stops during a rollout lasts this long, so that a new driver sees it.
+	stoppedTTL = time.Minute
+
+	detailRejected      = "the program rejected the values"
+	detailAwaitsRestore = "waiting for a restore or a new version"
 )
 
 // configReporter stores an instance's version and health under a lease. It is safe for concurrent use.
@@ -24,16 +29,14 @@ type configReporter struct {
 	rejection, failure, detail string
 }
 
-func (r *configReporter) setProgress(progress *configProgress, isRejected bool) {
+// setProgress records the version that was read, and why the program does not run it, if so.
+func (r *configReporter) setProgress(progress *configProgress, rejection string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.progress == nil || r.progress.Rollout != progress.Rollout {
 		r.detail = ""
 	}
-	r.progress, r.rejection = progress, ""
-	if isRejected {
-		r.rejection = "the program rejected the values"
-	}
+	r.progress, r.rejection = progress, rejection
 	r.update()
 }
 
@@ -52,18 +55,20 @@ func (r *configReporter) update() {
 	r.changed.set()
 }
 
-// report returns the report to store, or nil before a version was read.
-func (r *configReporter) report() []byte {
+// report returns the report to store, or nil before a version was read. A stopped instance has one only during a
+// rollout, which would otherwise assume a crash.
+func (r *configReporter) report(isStopped bool) []byte {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.progress == nil {
+	if r.progress == nil || isStopped && !r.progress.isRollingOut {
 		return nil
 	}
 	report, _ := json.Marshal(struct { // Cannot fail for these types.
 		configProgress
 		Healthy bool   `json:"healthy"`
 		Detail  string `json:"detail"`
-	}{*r.progress, r.detail == "", r.detail})
+		Stopped bool   `json:"stopped"`
+	}{*r.progress, r.detail == "", r.detail, isStopped})
 	return report
 }
 
@@ -76,7 +81,7 @@ func (r *configReporter) run(ctx context.Context, client *Client, key string) {
 			lease.cancel()
 			lease, stored = nil, nil
 		}
-		report := r.report()
+		report := r.report(false)
 		if bytes.Equal(report, stored) {
 			r.changed.wait(ctx, transientRetryDelay)
 			continue
@@ -94,6 +99,10 @@ func (r *configReporter) run(ctx context.Context, client *Client, key string) {
 		}
 	}
 	if lease != nil {
+		if report := r.report(true); report != nil {
+			// If this fails, the rollout is rolled back.
+			_, _ = client.Put(context.WithoutCancel(ctx), key, report, TTL(stoppedTTL), linearizable)
+		}
 		lease.abandon(ctx)
 	}
 }

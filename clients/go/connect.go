@@ -44,7 +44,7 @@ type Options struct {
 	// deadline on the request's context takes precedence.
 	Timeout time.Duration
 	// CertsDir enables TLS. It is a directory with ca.crt and a user's client.NAME.crt and client.NAME.key. Defaults to
-	// QUORATE_CERTS_DIR. The files are read once, by Connect.
+	// QUORATE_CERTS_DIR. Each new connection uses the current files.
 	CertsDir string
 	// User selects a certificate if the directory has several. Defaults to QUORATE_USER.
 	User string
@@ -53,6 +53,8 @@ type Options struct {
 	// AccessToken authenticates the client instead of a certificate. Defaults to QUORATE_ACCESS_TOKEN. Without TLS it
 	// is sent in plaintext.
 	AccessToken string
+	// AccessTokenFile is a file with the token, which overrides AccessToken. It may be replaced at any time.
+	AccessTokenFile string
 	// ContextName selects a context saved by `quorate login`, which supplies the endpoints and credentials that are not
 	// set otherwise. Defaults to QUORATE_CONTEXT, then to the current context unless endpoints or certificates are set.
 	ContextName string
@@ -88,18 +90,15 @@ func Connect(options Options) (*Client, error) {
 	if options.Timeout < time.Millisecond || options.Timeout > timeoutMax {
 		return nil, invalid("timeout", "%v; allowed: 1ms to 1h", options.Timeout)
 	}
-	token := strings.TrimSpace(strings.TrimPrefix(options.AccessToken, "\ufeff"))
-	if !regexp.MustCompile(`^[!-~]*$`).MatchString(token) {
-		// Do not include the token in the error.
-		return nil, invalid("access_token", "must be one line, as printed by `quorate token create`")
+	token, err := options.token()
+	if err != nil {
+		return nil, err
 	}
-	if options.TLS == nil && options.CertsDir != "" {
-		var err error
-		if options.TLS, err = readCerts(options.CertsDir, options.User); err != nil {
-			return nil, err
-		}
+	security, err := options.transportCredentials()
+	if err != nil {
+		return nil, err
 	}
-	l, err := newLink(options.Endpoints, options.TLS)
+	l, err := newLink(options.Endpoints, security)
 	if err != nil {
 		return nil, err
 	}
@@ -111,14 +110,14 @@ func Connect(options Options) (*Client, error) {
 type link struct {
 	shared      sharedState
 	timeout     time.Duration
-	accessToken string
+	accessToken *reloaded[string]
 	connections []*grpc.ClientConn
 	// Canceled when the client is closed.
 	lifetime context.Context
 	end      context.CancelFunc
 }
 
-func newLink(addresses []string, config *tls.Config) (*link, error) {
+func newLink(addresses []string, config credentials.TransportCredentials) (*link, error) {
 	if len(addresses) > endpointsMax {
 		return nil, invalid("endpoints", "%d given; allowed: 1 to %d", len(addresses), endpointsMax)
 	}
@@ -140,7 +139,7 @@ func newLink(addresses []string, config *tls.Config) (*link, error) {
 
 var endpointPattern = regexp.MustCompile(`^(?:(https?)://)?((?:[^\s:/\[\]]+|\[[0-9A-Fa-f:.]+\]):([0-9]{1,5}))$`)
 
-func newConnection(endpoint string, config *tls.Config) (*grpc.ClientConn, error) {
+func newConnection(endpoint string, config credentials.TransportCredentials) (*grpc.ClientConn, error) {
 	match := endpointPattern.FindStringSubmatch(endpoint)
 	if match == nil {
 		return nil, invalid("endpoints", "`%s` is not an address; allowed: HOST:PORT", endpoint)
@@ -155,7 +154,7 @@ func newConnection(endpoint string, config *tls.Config) (*grpc.ClientConn, error
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(dialPlain),
 	}
 	if config != nil && match[1] != "http" {
-		security = []grpc.DialOption{grpc.WithTransportCredentials(credentials.NewTLS(config))}
+		security = []grpc.DialOption{grpc.WithTransportCredentials(config)}
 	}
 	return grpc.NewClient("dns:///"+match[2], append(security,
 		// Connect to nodes directly, ignoring `http_proxy`.
@@ -181,8 +180,8 @@ func newConnection(endpoint string, config *tls.Config) (*grpc.ClientConn, error
 
 // prepare returns the context for a call, and a flag that is set once the request is handed to a connection.
 func (l *link) prepare(ctx context.Context) (context.Context, *atomic.Bool) {
-	if l.accessToken != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+l.accessToken)
+	if token := l.accessToken.get(); token != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token)
 	}
 	isSent := new(atomic.Bool)
 	return context.WithValue(ctx, sentKey{}, isSent), isSent

@@ -11,6 +11,8 @@ import (
 const (
 	transientRetryDelay = time.Second
 	permanentRetryDelay = time.Minute
+	// After an error that a restore or a new token ends.
+	recoveryRetryDelay = 4 * time.Second
 )
 
 // wakeup wakes one waiting goroutine. Several calls of set may cause a single wakeup.
@@ -56,6 +58,9 @@ func backgroundRetryDelay(err error) time.Duration {
 	// A new lease or a new watch does not have these problems.
 	if isRetryable(err) || hasReason(err, "LEASE_NOT_FOUND") || hasReason(err, "REVISION_COLLECTED") {
 		return jittered(transientRetryDelay)
+	}
+	if hasReason(err, "KEYSPACE_NOT_FOUND") || hasReason(err, "UNAUTHENTICATED") {
+		return recoveryRetryDelay
 	}
 	return permanentRetryDelay
 }

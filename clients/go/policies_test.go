@@ -52,7 +52,7 @@ func TestEnvironmentVariablesProvideDefaults(t *testing.T) {
 	t.Setenv("QUORATE_ACCESS_TOKEN", "secret")
 	found := connectTo(t, Options{})
 	equal(t, words(found.link.shared.endpoints, found.keyspace, found.link.timeout), "a:1, b:2 orders 200ms")
-	equal(t, found.link.accessToken, "secret")
+	equal(t, found.link.accessToken.get(), "secret")
 	explicit := connectTo(t, Options{Endpoints: []string{"c:3"}, Keyspace: "docs", Timeout: time.Second})
 	equal(t, words(explicit.link.shared.endpoints, explicit.keyspace, explicit.link.timeout), "c:3 docs 1s")
 }

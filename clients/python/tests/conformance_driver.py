@@ -15,8 +15,10 @@ class Driver:
             self.client = self.connection.keyspace(keyspace)
         return getattr(self, op)(**arguments)
 
-    def connect(self, timeout_ms, token=None, **options):
-        self.connection = quorate.connect(timeout=timeout_ms / 1000, access_token=token, **options)
+    def connect(self, timeout_ms, token=None, token_file=None, **options):
+        self.connection = quorate.connect(
+            timeout=timeout_ms / 1000, access_token=token or None, access_token_file=token_file, **options
+        )
 
     def put(self, key, value):
         return self.client.put(key, value).revision

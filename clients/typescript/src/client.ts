@@ -341,7 +341,7 @@ export class Client extends Operations {
    * Rejects if there are no values to start with, or with the error of the first `onChange`.
    */
   liveConfig(prefix: string, options: LiveConfigOptions = {}): Promise<LiveConfig> {
-    return LiveConfig.open(this, this.link.settings.endpoints, prefix, options);
+    return LiveConfig.open(this, this.link, prefix, options);
   }
 }
 

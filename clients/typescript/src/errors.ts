@@ -33,7 +33,8 @@ export class QuorateError extends Error {
    * A machine-readable reason, such as `COMPARE_FAILED` or `NO_MAJORITY`. In addition to the server's reasons, the
    * client uses `FIELD_INVALID` (an argument is invalid and nothing was sent), `NO_ANSWER` (no server responded in
    * time), `ABORTED` (by the request's signal), `CLOSED` (the client is closed), `LEASE_LOST`, `LOCK_TAKEN` (another
-   * client holds the lock) and `LOCK_LOST` (the lock is no longer held and nothing was written).
+   * client holds the lock), `LOCK_LOST` (the lock is no longer held and nothing was written) and `KEYSPACE_REPLACED`
+   * (a live configuration awaits a restore).
    */
   readonly reason: string;
   /** The combined effect of all attempts. Always `none` for reads. */

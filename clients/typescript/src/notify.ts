@@ -8,6 +8,8 @@ import type { Data } from "./values.js";
 /** The delays before background work is retried after a transient and a permanent error. */
 export const RETRY_MS = 1000;
 export const PERMANENT_RETRY_MS = 60_000;
+/** The delay after an error that a restore or a new token ends. */
+const RECOVERY_RETRY_MS = 4000;
 export const RESERVED_PREFIX = ".quorate/";
 
 /** Wakes one waiting task. Several calls of `set` may cause a single wakeup. */
@@ -31,7 +33,8 @@ export async function pauseAfter(error: unknown, signal: AbortSignal): Promise<v
   const { isRetryable, reason } = error as QuorateError;
   // A new lease or a new watch does not have these problems.
   const isTransient = isRetryable || reason === "LEASE_NOT_FOUND" || reason === "REVISION_COLLECTED";
-  await pause(isTransient ? jittered(RETRY_MS) : PERMANENT_RETRY_MS, undefined, { signal, ref: false }).catch(() => {});
+  const delay = ["KEYSPACE_NOT_FOUND", "UNAUTHENTICATED"].includes(reason) ? RECOVERY_RETRY_MS : PERMANENT_RETRY_MS;
+  await pause(isTransient ? jittered(RETRY_MS) : delay, undefined, { signal, ref: false }).catch(() => {});
 }
 
 /** Watches a prefix or a key until `signal` is aborted or the client is closed. Never rejects. */

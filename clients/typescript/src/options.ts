@@ -1,6 +1,6 @@
 // Client configuration: arguments, environment variables and certificates.
 import { existsSync, readdirSync, readFileSync, statSync } from "node:fs";
-import { join } from "node:path";
+import { join, resolve } from "node:path";
 import { ChannelCredentials, Metadata } from "@grpc/grpc-js";
 import { checkTimeout } from "./attempts.js";
 import { invalid, QuorateError } from "./errors.js";
@@ -11,6 +11,9 @@ import { decodeFile } from "./values.js";
 const ENDPOINT_DEFAULT = "127.0.0.1:7450";
 const ENDPOINTS_MAX = 64;
 const TIMEOUT_MS_DEFAULT = 5000;
+const REREAD_MS = 1000;
+/** Enough for a JWT of 8 KiB in UTF-16. */
+const TOKEN_FILE_MAX_BYTES = 17 << 10;
 
 /** Options for `connect`. Unset options default to the CLI's environment variables. */
 export interface ConnectOptions {
@@ -26,8 +29,8 @@ export interface ConnectOptions {
    */
   timeout?: number;
   /**
-   * A directory with `ca.crt` and optionally a user's certificate and key, which enables TLS. The files are read once,
-   * by `connect`. For endpoints that are IP addresses, Node.js prints a harmless warning (DEP0123) once. Defaults to
+   * A directory with `ca.crt` and optionally a user's certificate and key, which enables TLS. New connections use the
+   * current files. For endpoints that are IP addresses, Node.js prints a harmless warning (DEP0123) once. Defaults to
    * QUORATE_CERTS_DIR.
    */
   certsDir?: string;
@@ -38,6 +41,8 @@ export interface ConnectOptions {
    * QUORATE_ACCESS_TOKEN.
    */
   accessToken?: string;
+  /** A file with the token, which overrides `accessToken`. It may be replaced at any time. */
+  accessTokenFile?: string;
   /**
    * The name of a context saved by `quorate login`, which supplies the endpoints and credentials that are not set
    * otherwise. Defaults to QUORATE_CONTEXT, then to the current context unless endpoints or certificates are set.
@@ -52,9 +57,9 @@ export interface Settings {
   keyspace: string;
   timeout: number;
   /** TLS credentials for all endpoints except `http://` ones, or undefined without TLS. */
-  credentials: ChannelCredentials | undefined;
+  credentials: (() => ChannelCredentials) | undefined;
   /** gRPC metadata sent with every call. */
-  metadata: Metadata;
+  metadata: () => Metadata;
 }
 
 /** Validates the arguments of `connect` and applies defaults. */
@@ -70,13 +75,13 @@ export function readOptions(options: ConnectOptions, env: NodeJS.ProcessEnv = pr
   const secret = saved?.endpoints.join() === addresses.join() ? saved.secret : undefined;
   const timeout = env.QUORATE_TIMEOUT ? parseDuration(env.QUORATE_TIMEOUT, "timeout") : TIMEOUT_MS_DEFAULT;
   const user = options.user || env.QUORATE_USER || saved?.user;
-  const credentials = certsDir === undefined ? undefined : readCredentials(certsDir, user);
+  const credentials = certsDir === undefined ? undefined : reloadedCredentials(resolve(certsDir), user);
   return {
     endpoints: checkEndpoints(addresses, credentials !== undefined),
     keyspace: checkKeyspace(options.keyspace ?? (env.QUORATE_KEYSPACE || "default")),
     timeout: checkTimeout(options.timeout ?? timeout),
     credentials,
-    metadata: bearer(options.accessToken ?? (env.QUORATE_ACCESS_TOKEN || secret)),
+    metadata: tokenSource(options.accessTokenFile, options.accessToken ?? (env.QUORATE_ACCESS_TOKEN || secret)),
   };
 }
 
@@ -102,6 +107,40 @@ function checkEndpoints(endpoints: string[], hasTls: boolean): string[] {
   return endpoints;
 }
 
+/** A value from files that can be rotated. It stays the same while they are invalid, as during their replacement. */
+function reloaded<T>(load: () => T): () => T {
+  let value = load();
+  let loadedAt = performance.now();
+  return () => {
+    if (performance.now() - loadedAt < REREAD_MS) return value;
+    loadedAt = performance.now();
+    try {
+      return (value = load());
+    } catch {
+      return value;
+    }
+  };
+}
+
+function tokenSource(file: string | undefined, token: string | undefined): () => Metadata {
+  if (file === undefined) {
+    const metadata = bearer(token);
+    return () => metadata;
+  }
+  const path = resolve(file);
+  return reloaded(() => bearer(readToken(path)));
+}
+
+function readToken(path: string): string {
+  try {
+    const found = statSync(path);
+    if (found.isFile() && found.size <= TOKEN_FILE_MAX_BYTES) return decodeFile(readFileSync(path));
+  } catch (error) {
+    throw invalid("accessTokenFile", (error as Error).message);
+  }
+  throw invalid("accessTokenFile", `${path} must be a regular file of at most ${TOKEN_FILE_MAX_BYTES} bytes`);
+}
+
 function bearer(accessToken: string | undefined): Metadata {
   const metadata = new Metadata();
   if (accessToken === undefined) return metadata;
@@ -113,19 +152,32 @@ function bearer(accessToken: string | undefined): Metadata {
   return metadata;
 }
 
-function readCredentials(dir: string, user: string | undefined): ChannelCredentials {
-  try {
-    const ca = readPem(join(dir, "ca.crt"));
-    const name = user || onlyUser(dir);
-    // Without a user, fall back to the names that cert-manager uses.
-    const path = join(dir, name === undefined ? "tls" : `client.${name}`);
-    if (name === undefined && !existsSync(`${path}.crt`)) return ChannelCredentials.createSsl(ca);
-    checkSecret(`${path}.key`);
-    return ChannelCredentials.createSsl(ca, readPem(`${path}.key`), readPem(`${path}.crt`));
-  } catch (error) {
-    if (error instanceof QuorateError) throw error;
-    throw invalid("certsDir", (error as Error).message);
-  }
+/** The result returns the same object while the files are unchanged. */
+function reloadedCredentials(dir: string, user: string | undefined): () => ChannelCredentials {
+  let last: { content: string; credentials: ChannelCredentials } | undefined;
+  return reloaded(() => {
+    try {
+      const files = readCertificates(dir, user);
+      const content = Buffer.concat(files).toString();
+      const [ca, key, certificate] = files;
+      if (last?.content !== content) last = { content, credentials: ChannelCredentials.createSsl(ca, key, certificate) };
+      return last.credentials;
+    } catch (error) {
+      if (error instanceof QuorateError) throw error;
+      throw invalid("certsDir", (error as Error).message);
+    }
+  });
+}
+
+/** Returns the CA's certificate, and then the client's key and certificate, if it has them. */
+function readCertificates(dir: string, user: string | undefined): Buffer[] {
+  const ca = readPem(join(dir, "ca.crt"));
+  const name = user || onlyUser(dir);
+  // Without a user, fall back to the names that cert-manager uses.
+  const path = join(dir, name === undefined ? "tls" : `client.${name}`);
+  if (name === undefined && !existsSync(`${path}.crt`)) return [ca];
+  checkSecret(`${path}.key`);
+  return [ca, readPem(`${path}.key`), readPem(`${path}.crt`)];
 }
 
 /** Reads a PEM file as UTF-8 without byte-order marks, indentation or carriage returns. */

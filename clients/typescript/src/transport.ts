@@ -1,6 +1,6 @@
 // The gRPC transport. The retry policy is in attempts.ts.
 import { type DescMessage, type DescMethod, fromBinary, type MessageShape } from "@bufbuild/protobuf";
-import { ChannelCredentials, Client, type ClientReadableStream, status } from "@grpc/grpc-js";
+import { ChannelCredentials, Client, type ClientReadableStream, connectivityState, status } from "@grpc/grpc-js";
 import { MESSAGE_MAX_BYTES } from "./attempts.js";
 import { abortError } from "./errors.js";
 import type { Settings } from "./options.js";
@@ -24,7 +24,7 @@ const NO_RESPONSE_CODES = new Set([status.UNAVAILABLE, status.DEADLINE_EXCEEDED,
 
 /** A client's gRPC channels, opened lazily. */
 export class Transport {
-  readonly #clients = new Map<number, Client>();
+  readonly #clients = new Map<number, { client: Client; credentials?: ChannelCredentials }>();
   readonly #calls = new Set<{ cancel(): void }>();
   #isClosed = false;
 
@@ -51,7 +51,7 @@ export class Transport {
         asBuffer,
         (bytes) => read(method.output, bytes),
         request,
-        this.settings.metadata,
+        this.settings.metadata(),
         { deadline: Date.now() + timeout },
         (error, response) => {
           this.#calls.delete(call);
@@ -85,7 +85,7 @@ export class Transport {
       asBuffer,
       (bytes) => read(method.output, bytes),
       request,
-      this.settings.metadata,
+      this.settings.metadata(),
     );
     // The reader still receives errors. This listener keeps an abandoned stream from crashing the process.
     call.on("error", () => {});
@@ -98,19 +98,21 @@ export class Transport {
   close(): void {
     this.#isClosed = true;
     for (const call of this.#calls) call.cancel();
-    for (const client of this.#clients.values()) client.close();
+    for (const { client } of this.#clients.values()) client.close();
     this.#clients.clear();
   }
 
   #client(index: number): Client {
     if (this.#isClosed) throw abortError(undefined);
-    let client = this.#clients.get(index);
-    if (client === undefined) {
-      const [address, scheme] = this.settings.endpoints[index].split("://").reverse();
-      const credentials = scheme === "http" ? undefined : this.settings.credentials;
-      client = new Client(address, credentials ?? ChannelCredentials.createInsecure(), CHANNEL_OPTIONS);
-      this.#clients.set(index, client);
-    }
+    const known = this.#clients.get(index);
+    if (known?.client.getChannel().getConnectivityState(false) === connectivityState.READY) return known.client;
+    const [address, scheme] = this.settings.endpoints[index].split("://").reverse();
+    const credentials = scheme === "http" ? undefined : this.settings.credentials?.();
+    if (known !== undefined && known.credentials === credentials) return known.client;
+    // The channel would reconnect with the certificates that were replaced.
+    known?.client.close();
+    const client = new Client(address, credentials ?? ChannelCredentials.createInsecure(), CHANNEL_OPTIONS);
+    this.#clients.set(index, { client, credentials });
     return client;
   }
 }

@@ -11,6 +11,7 @@ interface Command extends Omit<quorate.Transaction, "compare"> {
   endpoints?: string[];
   certs_dir?: string;
   token?: string;
+  token_file?: string;
   context?: string;
   timeout_ms: number;
   compare?: [string, string | number | boolean][];
@@ -30,8 +31,9 @@ let leaders: ReturnType<quorate.Election["observe"]> | undefined;
 async function run(command: Command): Promise<unknown> {
   const { op, key, value } = command;
   if (op === "connect") {
-    const { endpoints, context, certs_dir: certsDir, token: accessToken, timeout_ms: timeout } = command;
-    return void clients.unshift(quorate.connect({ endpoints, context, certsDir, accessToken, timeout }));
+    const { endpoints, context, certs_dir: certsDir, token_file: accessTokenFile, timeout_ms: timeout } = command;
+    const accessToken = command.token || undefined;
+    return void clients.unshift(quorate.connect({ endpoints, context, certsDir, accessToken, accessTokenFile, timeout }));
   }
   const client = clients[0].keyspace(command.keyspace);
   switch (op) {

@@ -20,6 +20,7 @@ type command struct {
 	Op, Keyspace, Key, Value, Prefix, Context, Token string
 	Endpoints                                        []string
 	CertsDir                                         string `json:"certs_dir"`
+	TokenFile                                        string `json:"token_file"`
 	CacheDir                                         string `json:"cache_dir"`
 	TimeoutMillis                                    int    `json:"timeout_ms"`
 	MaxAgeMillis                                     int    `json:"max_age_ms"`
@@ -64,7 +65,7 @@ func (d *driver) run(ctx context.Context, c command) (result any, err error) {
 	if c.Op == "connect" {
 		d.client, err = quorate.Connect(quorate.Options{
 			Endpoints: c.Endpoints, CertsDir: c.CertsDir, AccessToken: c.Token, ContextName: c.Context,
-			Timeout: millis(c.TimeoutMillis),
+			Timeout: millis(c.TimeoutMillis), AccessTokenFile: c.TokenFile,
 		})
 		return nil, err
 	}

@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from ._config_state import CONFIG_MAX_BYTES
+from ._config_state import CONFIG_MAX_BYTES, Snapshot
 from ._options import Path_
 from ._proto import kv_pb2 as kv
 
@@ -33,27 +33,35 @@ class ConfigCopy:
         self._name = hashlib.sha256(identity).hexdigest()
         self._path = Path(directory).absolute() / f"{self._name}.config"
         self._max_age = max_age
-        self._saved: dict[bytes, bytes] | None = None
-        self._saved_at = 0.0
+        self._saved = Snapshot()
 
-    def load(self) -> tuple[dict[bytes, bytes], float]:
-        """Returns the values and their Unix time. Raises OSError or ValueError if there is no usable copy."""
+    def load(self) -> Snapshot:
+        """Returns the copy, whatever its age. Raises OSError or ValueError."""
         with self._path.open("rb") as file:
             checksum, body = file.read(CHECKSUM_BYTES), file.read(FILE_MAX_BYTES)
         if checksum != self._checksum(body):
             raise ValueError(f"{self._path} is corrupt")
         copy = kv.ScanResponse.FromString(body)
-        read_at = copy.at_revision / 1e6
-        if not 0 <= time.time() - read_at <= self._max_age:
-            raise ValueError(f"{self._path} is too old, or dated in the future")
-        return {entry.key: entry.value for entry in copy.entries}, read_at
+        values = {entry.key: entry.value for entry in copy.entries}
+        return Snapshot(values, copy.at_revision / 1e6, copy.keyspace_incarnation)
 
-    def save(self, values: dict[bytes, bytes], read_at: float) -> None:
+    def check_age(self, snapshot: Snapshot) -> None:
+        """Raises ValueError if a program may not start from this copy."""
+        if not 0 <= time.time() - snapshot.read_at <= self._max_age:
+            raise ValueError(f"{self._path} is too old, or dated in the future")
+
+    def save(self, snapshot: Snapshot) -> None:
         """Replaces the file atomically. Only its owner can read it. Raises OSError."""
-        if values == self._saved and 0 <= read_at - self._saved_at < min(REWRITE_SECONDS, self._max_age / 4):
+        saved = self._saved
+        is_recent = 0 <= snapshot.read_at - saved.read_at < min(REWRITE_SECONDS, self._max_age / 4)
+        if is_recent and (snapshot.incarnation, snapshot.values) == (saved.incarnation, saved.values):
             return
-        entries = (kv.KeyValue(key=name, value=value) for name, value in values.items())
-        body = kv.ScanResponse(entries=entries, at_revision=int(read_at * 1e6)).SerializeToString()
+        entries = (kv.KeyValue(key=name, value=value) for name, value in snapshot.values.items())
+        body = kv.ScanResponse(
+            entries=entries,
+            at_revision=int(snapshot.read_at * 1e6),
+            keyspace_incarnation=snapshot.incarnation,
+        ).SerializeToString()
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor, temporary = tempfile.mkstemp(".tmp", dir=self._path.parent)
         try:
@@ -64,7 +72,7 @@ class ConfigCopy:
             os.replace(temporary, self._path)
         finally:
             Path(temporary).unlink(missing_ok=True)
-        self._saved, self._saved_at = values, read_at
+        self._saved = snapshot
 
     def _checksum(self, body: bytes) -> bytes:
         return hashlib.sha256(self._name.encode() + body).digest()

@@ -8,14 +8,36 @@ import secrets
 import socket
 import threading
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, field
 
-from ._errors import InvalidError
+from ._errors import ClientError, InvalidError
 
 RESERVED_PREFIX = b".quorate/"
 CONFIG_MAX_BYTES = 64 << 20
 DETAIL_MAX_CHARS = 200
 HOST_MAX_CHARS = 91
+REJECTED = "the program rejected the values"
+AWAITS_RESTORE = "waiting for a restore or a new version"
+CRASHED = "the program ended with an exception"
+# The last report of an instance that stops during a rollout lasts this long, so that a new driver sees it.
+STOPPED_TTL_SECONDS = 60
+
+
+class ReplacedError(ClientError):
+    """The keyspace is not the one that the current values came from, and is not ready yet."""
+
+    is_retryable = True
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """One scan of a prefix, from the cluster or from the copy."""
+
+    values: dict[bytes, bytes] = field(default_factory=dict, repr=False)
+    read_at: float = 0.0
+    """The Unix time when the values last matched the cluster."""
+    incarnation: int = 0
+    """Identifies the keyspace; 0 if it is unknown."""
 
 
 class ConfigValues(Mapping[str, bytes]):
@@ -50,6 +72,8 @@ class Version:
     rollout: int
     """The rollout that has selected the instance, or 0."""
     round: int
+    is_rolling_out: bool = False
+    """Whether a rollout is running, with or without this instance."""
 
 
 def normalize_prefix(prefix: bytes) -> bytes:
@@ -75,7 +99,8 @@ def parse_version(head: bytes | None, rollout: bytes | None, instance: str) -> V
     try:
         record = json.loads(rollout or b"")
         is_selected = instance in list(record.get("selected", ()))
-        return Version(step, int(record["id"]) if is_selected else 0, int(record["round"]))
+        is_running = record.get("state") in ("checking", "updating", "baking")
+        return Version(step, int(record["id"]) if is_selected else 0, int(record["round"]), is_running)
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError):
         return Version(step, 0, 0)
 
@@ -95,15 +120,17 @@ class Health:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._version: Version | None = None
-        self._is_rejected = False
+        self._is_stopped = False
+        self._problem = ""
         self._failure = ""
         self._detail = ""
 
-    def set_version(self, version: Version, *, is_rejected: bool) -> None:
+    def set_version(self, version: Version, problem: str) -> None:
+        """Records the version that was read, and why the program does not run it, if so."""
         with self._lock:
             if self._version is None or self._version.rollout != version.rollout:
                 self._detail = ""
-            self._version, self._is_rejected = version, is_rejected
+            self._version, self._problem = version, problem
             self._update()
 
     def set_failure(self, detail: str) -> None:
@@ -112,15 +139,23 @@ class Health:
             self._failure = detail[:DETAIL_MAX_CHARS]
             self._update()
 
-    def report(self) -> bytes | None:
-        """The report to store, or None before a version was read."""
+    def stop(self) -> bytes | None:
+        """Ends reporting. Returns the last report to store, if a rollout would otherwise assume a crash."""
         with self._lock:
-            if self._version is None:
-                return None
-            report = {**asdict(self._version), "healthy": not self._detail, "detail": self._detail}
-        return json.dumps(report, ensure_ascii=False).encode(errors="replace")
+            self._is_stopped = True
+            return self._encode(self._version) if self._version and self._version.is_rolling_out else None
+
+    def report(self) -> bytes | None:
+        """The report to store, or None before a version was read and after `stop`."""
+        with self._lock:
+            return self._encode(self._version) if self._version and not self._is_stopped else None
+
+    def _encode(self, version: Version) -> bytes:
+        progress = {"step": version.step, "rollout": version.rollout, "round": version.round}
+        health = {"healthy": not self._detail, "detail": self._detail, "stopped": self._is_stopped}
+        return json.dumps({**progress, **health}, ensure_ascii=False).encode(errors="replace")
 
     def _update(self) -> None:
         # A failure lasts for the whole rollout, so that the cluster cannot miss it.
         if not (self._detail and self._version and self._version.rollout):
-            self._detail = self._failure or ("the program rejected the values" if self._is_rejected else "")
+            self._detail = self._failure or self._problem

@@ -33,26 +33,34 @@ export class Copy {
     this.#path = resolve(dir, `${this.#name}.config`);
   }
 
-  /** Rejects if there is no usable copy. */
+  /** Returns the copy, whatever its age. Rejects if it is missing or corrupt. */
   async load(): Promise<Version> {
     if ((await stat(this.#path)).size > FILE_MAX_BYTES) throw new Error(`${this.#path} is too large`);
     const content = new Uint8Array(await readFile(this.#path));
     const body = content.subarray(CHECKSUM_BYTES);
     if (!this.#checksum(body).equals(content.subarray(0, CHECKSUM_BYTES))) throw new Error(`${this.#path} is corrupt`);
-    const { entries, atRevision } = fromBinary(ScanResponseSchema, body);
-    const readAt = Number(atRevision / 1000n);
-    const age = Date.now() - readAt;
+    const { entries, atRevision, keyspaceIncarnation } = fromBinary(ScanResponseSchema, body);
+    const values = new Map(entries.map(({ key, value }) => [Buffer.from(key).toString(), value]));
+    return { values, readAt: Number(atRevision / 1000n), incarnation: keyspaceIncarnation };
+  }
+
+  /** Throws if a program may not start from this copy. */
+  checkAge(version: Version): Version {
+    const age = Date.now() - version.readAt;
     if (age < 0 || age > this.maxAge) throw new Error(`${this.#path} is too old, or dated in the future`);
-    return { values: new Map(entries.map(({ key, value }) => [Buffer.from(key).toString(), value])), readAt };
+    return version;
   }
 
   /** Replaces the file atomically. Only its owner can read it. */
   async save(version: Version): Promise<void> {
     const age = version.readAt - (this.#saved?.readAt ?? 0);
     const isRecent = age >= 0 && age < Math.min(REWRITE_MS, this.maxAge / 4);
-    if (isRecent && isDeepStrictEqual(version.values, this.#saved?.values)) return;
+    const keyspaceIncarnation = version.incarnation;
+    const isSameKeyspace = keyspaceIncarnation === this.#saved?.incarnation;
+    if (isRecent && isSameKeyspace && isDeepStrictEqual(version.values, this.#saved?.values)) return;
     const entries = [...version.values].map(([name, value]) => ({ key: Buffer.from(name), value }));
-    const wire = create(ScanResponseSchema, { entries, atRevision: BigInt(version.readAt) * 1000n });
+    const atRevision = BigInt(version.readAt) * 1000n;
+    const wire = create(ScanResponseSchema, { entries, atRevision, keyspaceIncarnation });
     const body = toBinary(ScanResponseSchema, wire);
     const temporary = `${this.#path}.${randomUUID()}.tmp`;
     await mkdir(dirname(this.#path), { recursive: true, mode: 0o700 });

@@ -3,6 +3,7 @@ import { setTimeout as pause } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
 import type { Client } from "../client.js";
 import { invalid, QuorateError } from "../errors.js";
+import type { Link } from "../link.js";
 import { notifyChanges, Wakeup } from "../notify.js";
 import { text } from "../values.js";
 import { Copy } from "./copy.js";
@@ -14,6 +15,11 @@ const REFRESH_MS = 4000;
 /** The delay between an event and the next read, so that one read covers a burst of changes. */
 const DEBOUNCE_MS = 50;
 const CACHE_MAX_AGE_MS_DEFAULT = 86_400_000;
+/** The interval at which the warning about an unchanged problem is repeated. */
+const WARNING_MS = 60_000;
+const REJECTED = "the program rejected the values";
+/** The errors at startup that the copy must not hide. */
+const FATAL_REASONS = ["PERMISSION_DENIED", "FIELD_INVALID", "ABORTED", "CLOSED"];
 
 /**
  * One immutable version of a configuration. Names are relative to the prefix, such as `db/host`. Logging it shows no
@@ -51,25 +57,28 @@ export interface LiveConfigOptions {
    */
   onChange?: (values: ConfigValues) => unknown;
   /**
-   * The directory of the last-known-good copy, which is used if the cluster is unavailable at startup. Defaults to
-   * QUORATE_CACHE, then to no copy. The copy holds secrets in plaintext.
+   * The directory of the last-known-good copy, which is used at startup if the cluster has no values that work.
+   * Defaults to QUORATE_CACHE, then to no copy. The copy holds secrets in plaintext.
    */
   cacheDir?: string;
   /** The maximum age of a usable copy, in milliseconds. Defaults to 24 hours. */
   cacheMaxAge?: number;
+  /** Receives warnings, such as that the values are no longer up to date. Defaults to `console.warn`. */
+  onWarning?: (warning: string) => void;
   /** Aborts the first read. */
   signal?: AbortSignal;
 }
 
 /**
  * A configuration that is kept current in the background. Created by `Client.liveConfig`. It keeps its values while the
- * cluster is unavailable, and keeps the process running until it or its client is closed.
+ * cluster is unavailable or awaits a restore, and keeps the process running until it or its client is closed.
  */
 export class LiveConfig {
   readonly #reader: Reader;
   readonly #reporter = new Reporter();
   readonly #copy: Copy | undefined;
   readonly #onChange: LiveConfigOptions["onChange"];
+  readonly #onWarning: (warning: string) => void;
   readonly #closed = new AbortController();
   #reporting: Promise<void> | undefined;
   #saving: Promise<void> | undefined;
@@ -79,6 +88,8 @@ export class LiveConfig {
   #readAt = 0;
   #isCached = false;
   #error: unknown;
+  /** The kind of problem that was last logged, and when. */
+  #warned: { kind: string; at: number } | undefined;
 
   private constructor(reader: Reader, endpoints: readonly string[], options: LiveConfigOptions) {
     const { cacheDir = process.env.QUORATE_CACHE, cacheMaxAge = CACHE_MAX_AGE_MS_DEFAULT } = options;
@@ -86,21 +97,22 @@ export class LiveConfig {
     this.#reader = reader;
     this.#copy = cacheDir ? new Copy(cacheDir, cacheMaxAge, endpoints, reader) : undefined;
     this.#onChange = options.onChange;
+    this.#onWarning = options.onWarning ?? console.warn;
   }
 
   /** @internal */
-  static async open(
-    client: Client,
-    endpoints: readonly string[],
-    prefix: string,
-    options: LiveConfigOptions,
-  ): Promise<LiveConfig> {
-    const reader = new Reader(client, prefix);
-    const config = new LiveConfig(reader, endpoints, options);
-    await reader.read(options.signal).then(
-      (version) => config.#accept(version),
-      (error: unknown) => config.#startFromCopy(error),
-    );
+  static async open(client: Client, link: Link, prefix: string, options: LiveConfigOptions): Promise<LiveConfig> {
+    const reader = new Reader(client, link, prefix);
+    const config = new LiveConfig(reader, link.settings.endpoints, options);
+    const copy = config.#copy;
+    const saved = await copy
+      ?.load()
+      .then((version) => copy.checkAge((reader.applied = version)))
+      .catch((problem: Error) => problem);
+    await config.#refresh(options.signal).catch((error: unknown) => config.#startFromCopy(saved, error));
+    if (config.values.names.length === 0) {
+      config.#warn("empty", "the prefix is empty; check the prefix, the keyspace and the endpoints");
+    }
     void config.#follow();
     return config;
   }
@@ -144,7 +156,10 @@ export class LiveConfig {
     this.#reporter.setFailure("");
   }
 
-  /** Stops following the prefix, and removes the instance's report. The values remain readable. */
+  /**
+   * Stops following the prefix, and removes the instance's report. The values remain readable. Call it before the client
+   * is closed and the process exits: a rollout takes an instance that disappears for a crash.
+   */
   async close(): Promise<void> {
     this.#closed.abort();
     await Promise.allSettled([this.#reporting, this.#saving]);
@@ -154,14 +169,16 @@ export class LiveConfig {
     await this.close();
   }
 
-  async #startFromCopy(error: unknown): Promise<void> {
-    if (this.#copy === undefined || !(error instanceof QuorateError && error.isRetryable)) throw error;
-    const version = await this.#copy.load().catch((problem: Error) => {
-      throw new QuorateError(`${error.message}; no usable last-known-good copy: ${problem.message}`, error);
-    });
-    await this.#deliver(version);
+  async #startFromCopy(saved: Version | Error | undefined, error: unknown): Promise<void> {
+    if (saved instanceof Error && error instanceof QuorateError && error.isRetryable) {
+      throw new QuorateError(`${error.message}; no usable last-known-good copy: ${saved.message}`, error);
+    }
+    if (saved === undefined || saved instanceof Error) throw error;
+    const isAlternative = saved.values.size > 0 && !isDeepStrictEqual(saved.values, this.#reader.applied.values);
+    if (error instanceof QuorateError ? FATAL_REASONS.includes(error.reason) : !isAlternative) throw error;
+    await this.#deliver(saved);
     this.#isCached = true;
-    this.#error = error;
+    this.#recordOutdated(error);
   }
 
   async #follow(): Promise<void> {
@@ -175,27 +192,46 @@ export class LiveConfig {
       await changed.wait(REFRESH_MS, signal);
       await pause(DEBOUNCE_MS);
       try {
-        const version = await this.#reader.read(signal).catch((error: QuorateError) => {
-          if (error.reason === "CLOSED") this.#closed.abort();
-          throw error;
-        });
-        if (!signal.aborted) await this.#accept(version);
+        await this.#refresh(signal);
       } catch (error) {
-        if (!signal.aborted) this.#error = error;
+        if (!signal.aborted) this.#recordOutdated(error);
       }
     }
   }
 
-  /** Delivers, reports and saves a version from the cluster. Rejects with the error of `onChange`. */
-  async #accept(version: Version): Promise<void> {
+  /** Reads, delivers, reports and saves a version. Rejects with the error of the read or of `onChange`. */
+  async #refresh(signal: AbortSignal | undefined): Promise<void> {
+    const version = await this.#reader.read(signal).catch((error: QuorateError) => {
+      if (error.reason === "CLOSED") this.#closed.abort();
+      if (error.reason === "KEYSPACE_REPLACED") {
+        this.#reporter.setProgress({ step: 0, rollout: 0, round: 0 }, "waiting for a restore or a new version");
+      }
+      throw error;
+    });
+    if (this.#closed.signal.aborted) return;
     try {
       await this.#deliver(version);
     } finally {
-      if (version.progress) this.#reporter.setProgress(version.progress, this.#delivered === undefined);
+      if (version.progress) this.#reporter.setProgress(version.progress, this.#delivered ? "" : REJECTED);
     }
     this.#isCached = false;
     this.#saving = version.progress?.rollout ? undefined : this.#copy?.save(version);
     this.#error = await this.#saving?.catch((error: unknown) => error);
+    if (this.#error instanceof Error) this.#warn("save", `failed to save the copy: ${this.#error.message}`);
+    else this.#warned = undefined;
+  }
+
+  #recordOutdated(error: unknown): void {
+    this.#error = error;
+    // The error of `onChange` may quote a secret.
+    const [kind, cause] = error instanceof QuorateError ? [error.reason, error.message] : ["rejected", REJECTED];
+    this.#warn(kind, `no longer up to date; keeping the last values that worked: ${cause}`);
+  }
+
+  #warn(kind: string, warning: string): void {
+    if (kind === this.#warned?.kind && performance.now() - this.#warned.at < WARNING_MS) return;
+    this.#warned = { kind, at: performance.now() };
+    this.#onWarning(`configuration \`${this.#reader.prefix}\`: ${warning}`);
   }
 
   async #deliver(version: Version): Promise<void> {

@@ -5,6 +5,8 @@ import { pauseAfter, RETRY_MS, Wakeup } from "../notify.js";
 import type { Progress } from "./reader.js";
 
 const REPORT_TTL_MS = 10_000;
+/** The last report of an instance that stops during a rollout lasts this long, so that a new driver sees it. */
+const STOPPED_TTL_MS = 60_000;
 const DETAIL_MAX_CHARS = 200;
 
 export class Reporter {
@@ -15,10 +17,11 @@ export class Reporter {
   #failure = "";
   #detail = "";
 
-  setProgress(progress: Progress, isRejected: boolean): void {
+  /** Records the version that was read, and why the program does not run it, if so. */
+  setProgress(progress: Progress, rejection: string): void {
     if (this.#progress?.rollout !== progress.rollout) this.#detail = "";
     this.#progress = progress;
-    this.#rejection = isRejected ? "the program rejected the values" : "";
+    this.#rejection = rejection;
     this.#update();
   }
 
@@ -34,7 +37,7 @@ export class Reporter {
     let stored: string | undefined;
     while (!signal.aborted) {
       if (lease?.signal.aborted) lease = stored = undefined;
-      const report = JSON.stringify({ ...this.#progress, healthy: !this.#detail, detail: this.#detail });
+      const report = this.#report(false);
       if (this.#progress === undefined || report === stored) {
         await this.#changed.wait(RETRY_MS, signal);
         continue;
@@ -48,8 +51,17 @@ export class Reporter {
         await pauseAfter(error, signal);
       }
     }
+    // The rollout would take a missing report for a crash.
+    if (lease !== undefined && this.#progress?.isRollingOut) {
+      await client.put(key, this.#report(true), { ttl: STOPPED_TTL_MS, level: "linearizable" }).catch(() => {});
+    }
     // If this fails, the report expires with the lease.
     await lease?.revoke().catch(() => {});
+  }
+
+  #report(stopped: boolean): string {
+    const { step, rollout, round } = this.#progress ?? {};
+    return JSON.stringify({ step, rollout, round, healthy: !this.#detail, detail: this.#detail, stopped });
   }
 
   #update(): void {

@@ -3,11 +3,13 @@
 
 from __future__ import annotations
 
+import atexit
+import logging
 import time
 from typing import TYPE_CHECKING, Callable
 
 from .._config_copy import ConfigCopy
-from .._config_state import ConfigValues, Version
+from .._config_state import CRASHED, REJECTED, ConfigValues, Snapshot
 from .._errors import ClientError
 from .._fork import Process, leak, this_process
 from . import _io
@@ -21,13 +23,17 @@ if TYPE_CHECKING:
 REFRESH_SECONDS = 4.0
 # The delay between an event and the next read, so that one read covers a burst of changes.
 DEBOUNCE_SECONDS = 0.05
+# The interval at which the warning about an unchanged problem is repeated.
+WARNING_SECONDS = 60.0
+
+logger = logging.getLogger("quorate")
 
 
 class LiveConfig:
     """A configuration that a thread keeps current. Created by `Client.live_config`.
 
-    It keeps its values while the cluster is unavailable. In a forked child it resumes, as a new instance,
-    when `values` is first read.
+    It keeps its values while the cluster is unavailable or awaits a restore, and warns through the logger
+    `quorate`. In a forked child it resumes, as a new instance, when `values` is first read.
     """
 
     is_cached = False
@@ -50,6 +56,8 @@ class LiveConfig:
         # None until a delivery succeeds. A failed one may have changed the program's state in part.
         self._delivered: dict[bytes, bytes] | None = None
         self._read_at = 0.0
+        self._applied = Snapshot()
+        self._warned_at = 0.0
         self._is_closed = False
         self._instances: dict[Process, Instance] = {}
 
@@ -57,6 +65,8 @@ class LiveConfig:
         return self
 
     def __exit__(self, *exception: object) -> None:
+        if any(isinstance(item, Exception) for item in exception):
+            self._set_failure(CRASHED)
         self.close()
 
     @property
@@ -99,6 +109,8 @@ class LiveConfig:
         instance.health_changed.set()
         self._reporter.stop()
         instance.withdraw()
+        if not self._client._link.is_closed:
+            atexit.unregister(instance.announce_exit)
         self._refresher.stop()
 
     def _set_failure(self, detail: str) -> None:
@@ -118,25 +130,34 @@ class LiveConfig:
 
     def _open(self) -> LiveConfig:
         instance = self._instances[this_process()] = Instance(self._client, self._prefix)
-        read_at = time.time()
-        try:
-            values, version = instance.read()
-        except ClientError as error:
-            if self._copy is None or not error.is_retryable:
-                raise
+        copy, problem = None, None
+        if self._copy is not None:
             try:
-                values, read_at = _io.run_blocking(self._copy.load)
-            except (OSError, ValueError) as problem:
-                error.args = (f"{error}; no usable last-known-good copy: {problem}",)
-                raise error from None
-            self._deliver(values, read_at)
-            self.is_cached, self.error = True, error
-        else:
-            self._accept(values, version, read_at)
+                self._applied = _io.run_blocking(self._copy.load)
+                self._copy.check_age(self._applied)
+                copy = self._applied
+            except (OSError, ValueError) as error:
+                problem = error
+        try:
+            self._refresh()
+        except Exception as error:  # The callback can raise anything.
+            if isinstance(error, ClientError):
+                if problem is not None and error.is_retryable:
+                    error.args = (f"{error}; no usable last-known-good copy: {problem}",)
+                if copy is None or error.reason in ("PERMISSION_DENIED", "FIELD_INVALID"):
+                    raise
+            elif copy is None or copy.values in ({}, self._applied.values):
+                raise
+            self._deliver(copy.values, copy.read_at)
+            self.is_cached = True
+            self._record_outdated(error)
+        if not self._values:
+            self._warn("the prefix is empty; check the prefix, the keyspace and the endpoints")
         self._start(instance)
         return self
 
     def _start(self, instance: Instance) -> None:
+        atexit.register(instance.announce_exit)
         self._wakeup: _io.Wakeup = _io.Wakeup()
         self._watchers: list[_io.Background] = [
             notify_changes(self._client, self._wakeup, prefix=self._prefix),
@@ -150,29 +171,44 @@ class LiveConfig:
             self._wakeup.wait(REFRESH_SECONDS)
             if not task.pause(DEBOUNCE_SECONDS) or self._is_closed or self._client._link.is_closed:
                 return
-            read_at = time.time()
             try:
-                values, version = self._instance().read()
-                self._accept(values, version, read_at)
+                self._refresh()
             except Exception as error:  # The callback can raise anything.
-                self.error = error
+                if not self._is_closed and not self._client._link.is_closed:
+                    self._record_outdated(error)
 
-    def _accept(self, values: dict[bytes, bytes], version: Version | None, read_at: float) -> None:
-        """Delivers, reports and saves values from the cluster. Raises the callback's exception."""
+    def _refresh(self) -> None:
+        """Reads, delivers, reports and saves a version. Raises ClientError or the callback's exception."""
         instance = self._instance()
+        self._applied, values, version = instance.read(self._applied)
         try:
-            self._deliver(values, read_at)
+            self._deliver(values, self._applied.read_at)
         finally:
-            if version is not None:
-                instance.health.set_version(version, is_rejected=self._delivered is None)
+            # Closing cancels a callback, which is no rejection.
+            if version is not None and not self._is_closed:
+                instance.health.set_version(version, REJECTED if self._delivered is None else "")
                 instance.health_changed.set()
         self.is_cached = False
         try:
             if self._copy is not None and not (version and version.rollout):
-                _io.run_blocking(self._copy.save, values, read_at)
+                _io.run_blocking(self._copy.save, self._applied)
             self.error = None
         except OSError as error:
-            self.error = error
+            self._record(error, f"failed to save the last-known-good copy: {error}")
+
+    def _record_outdated(self, error: Exception) -> None:
+        # The callback's exception may quote a secret.
+        cause = error if isinstance(error, ClientError) else f"{REJECTED} ({type(error).__name__})"
+        self._record(error, f"no longer up to date; keeping the last values that worked: {cause}")
+
+    def _record(self, error: Exception, warning: str) -> None:
+        if type(error) is not type(self.error) or time.monotonic() - self._warned_at >= WARNING_SECONDS:
+            self._warned_at = time.monotonic()
+            self._warn(warning)
+        self.error = error
+
+    def _warn(self, warning: str) -> None:
+        logger.warning("configuration `%s`: %s", self._prefix.decode(errors="replace"), warning)
 
     def _deliver(self, values: dict[bytes, bytes], read_at: float) -> None:
         if values != self._delivered:

@@ -3,11 +3,16 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import time
 from typing import TYPE_CHECKING
 
 from .. import _config_state as state
+from .._config_exit import announce_exit
 from .._errors import ClientError, InvalidError
+from .._fork import this_process
+from .._proto import kv_pb2 as kv
 from . import _io
 from ._leases import Lease
 from ._notify import PERMANENT_RETRY_SECONDS, RETRY_SECONDS, retry_delay
@@ -32,18 +37,65 @@ class Instance:
         self.rollout_key = self._dir + b"rollout"
         self._denied_until = float("-inf")
         self._lease: Lease | None = None
+        self._key = self._dir + b"instance/" + self.name.encode()
+        self.announce_exit = functools.partial(
+            announce_exit, this_process(), client._link.options, client.keyspace_name, self._key, self.health
+        )
 
-    def read(self) -> tuple[dict[bytes, bytes], state.Version | None]:
-        """Returns the values to run, and their version unless the user may not read it."""
+    def read(
+        self, known: state.Snapshot
+    ) -> tuple[state.Snapshot, dict[bytes, bytes], state.Version | None]:
+        """Returns the applied values, those to run, and their version unless the user may not read it.
+
+        known: the applied values that were last read.
+        """
         while True:
+            read_at = time.time()
             version, revision = self._version()
-            values = self._scan(self._prefix)
+            values, page = self._scan(self._prefix)
+            if self._is_incomplete(values, page, known):
+                self.health.set_version(state.Version(0, 0, 0), state.AWAITS_RESTORE)
+                raise state.ReplacedError(
+                    "the cluster or keyspace was replaced, and lacks this configuration; "
+                    "run `quorate backup restore`, or `quorate config apply` without stages"
+                )
+            applied = state.Snapshot(dict(values), read_at, page.keyspace_incarnation or known.incarnation)
             if version is None or not version.rollout:
-                return values, version
-            state.apply_staged(values, self._scan(self._dir + b"staged/%d/" % version.rollout))
+                return applied, values, version
+            staged, _ = self._scan(self._dir + b"staged/%d/" % version.rollout)
+            state.apply_staged(values, staged)
             # The staged keys of a rollout that has ended meanwhile may be incomplete.
             if (self._client.get(self.rollout_key, level=LEVEL)).revision == revision:
-                return values, version
+                return applied, values, version
+
+    def _is_incomplete(
+        self, values: dict[bytes, bytes], page: kv.ScanResponse, known: state.Snapshot
+    ) -> bool:
+        """Whether another keyspace lacks a known name, and neither a restore nor a step explains that."""
+        if page.keyspace_incarnation in (0, known.incarnation) or not known.values:
+            return False
+        if not values or not known.incarnation or page.is_restored:
+            return not values
+        has_step: dict[bytes, bool] = {}
+        for name in known.values.keys() - values.keys():
+            bundle = self._prefix + name
+            while bundle:
+                bundle = bundle[: bundle.rfind(b"/", 0, -1) + 1]
+                if bundle not in has_step:
+                    has_step[bundle] = 0 < self._head_revision(bundle) <= page.at_revision
+                if has_step[bundle]:
+                    break
+            else:
+                return True
+        return False
+
+    def _head_revision(self, bundle: bytes) -> int:
+        try:
+            return (self._client.get(state.metadata_dir(bundle) + b"head", level=LEVEL)).revision
+        except ClientError as error:
+            if error.reason != "PERMISSION_DENIED":
+                raise
+            return 0
 
     def _version(self) -> tuple[state.Version | None, int]:
         """Returns the version and the revision of the rollout's record."""
@@ -59,22 +111,31 @@ class Instance:
             return None, 0
         return state.parse_version(head.value, rollout.value, self.name), rollout.revision
 
-    def _scan(self, prefix: bytes) -> dict[bytes, bytes]:
+    def _scan(self, prefix: bytes) -> tuple[dict[bytes, bytes], kv.ScanResponse]:
+        """Returns the values and the last page."""
+        client, page = self._client, kv.ScanResponse()
         values, size = {}, 0
-        for entry in self._client.scan(prefix, level=LEVEL):
-            if entry.key == prefix or (not prefix and entry.key.startswith(state.RESERVED_PREFIX)):
-                continue
-            size += len(entry.key) + len(entry.value)
+        while True:
+            request = kv.ScanRequest(
+                keyspace=client.keyspace_name,
+                prefix=prefix,
+                page_token=page.next_page_token,
+                consistency=client._consistency(LEVEL),
+            )
+            page = client._run(request, None)
+            for entry in page.entries:
+                if entry.key != prefix and (prefix or not entry.key.startswith(state.RESERVED_PREFIX)):
+                    size += len(entry.key) + len(entry.value)
+                    values[entry.key[len(prefix) :]] = entry.value
             if size > state.CONFIG_MAX_BYTES:
                 raise InvalidError(
                     "prefix", f"holds more than {state.CONFIG_MAX_BYTES} bytes; use a longer prefix"
                 )
-            values[entry.key[len(prefix) :]] = entry.value
-        return values
+            if not page.next_page_token:
+                return values, page
 
     def keep_reporting(self, task: _io.Background) -> None:
         """Keeps the stored report current, until the task is stopped or the client is closed."""
-        key = self._dir + b"instance/" + self.name.encode()
         stored, delay = None, 0.0
         while not self._client._link.is_closed and task.pause(delay):
             if self._lease is not None and self._lease.is_lost:
@@ -86,13 +147,16 @@ class Instance:
                 continue
             try:
                 self._lease = self._lease or self._client.lease(REPORT_TTL_SECONDS)
-                self._client.put(key, report, lease=self._lease, level=LEVEL)
+                self._client.put(self._key, report, lease=self._lease, level=LEVEL)
                 stored = report
             except ClientError as error:
                 stored, delay = None, retry_delay(error)
 
     def withdraw(self) -> None:
-        """Removes the report. If that fails, it expires with its lease."""
+        """Removes the report, or marks it as stopped. If that fails, it expires with its lease."""
         lease, self._lease = self._lease, None
         if lease is not None:
+            if report := self.health.stop():
+                with contextlib.suppress(ClientError):
+                    self._client.put(self._key, report, ttl=state.STOPPED_TTL_SECONDS, level=LEVEL)
             lease._abandon()

@@ -29,7 +29,8 @@ class Transport:
     def __init__(self, options: Options) -> None:
         self._options = options
         self._lock = threading.Lock()
-        self._channels: dict[int, grpc.Channel] = {}
+        # Calls in flight keep using the channels with earlier certificates, which disconnect when idle.
+        self._channels: dict[tuple[int, object], grpc.Channel] = {}
         self._is_closed = False
 
     def call(self, index: int, request: Any, timeout: float) -> Any:
@@ -80,14 +81,14 @@ class Transport:
         with self._lock:
             if self._is_closed:
                 raise ClientError("the client is closed")
-            if index not in self._channels:
-                target, credentials = self._options.target(index)
-                self._channels[index] = (
+            target, credentials = self._options.target(index)
+            if (index, credentials) not in self._channels:
+                self._channels[index, credentials] = (
                     grpc.insecure_channel(target, options=CHANNEL_OPTIONS)
                     if credentials is None
                     else grpc.secure_channel(target, credentials, options=CHANNEL_OPTIONS)
                 )
-            return self._channels[index]
+            return self._channels[index, credentials]
 
 
 class Stream:

@@ -55,6 +55,7 @@ def connect(
     cert: Path_ | None = None,
     key: Path_ | None = None,
     access_token: str | None = None,
+    access_token_file: Path_ | None = None,
     context: str | None = None,
 ) -> Client:
     """Creates a client. Connections are opened lazily, so this succeeds even if no server is running.
@@ -65,11 +66,12 @@ def connect(
     timeout: the request timeout in seconds, including retries, at most 3600. Defaults to QUORATE_TIMEOUT,
         then 5.
     certs_dir: a directory with `ca.crt` and a user's certificate and key, which enables TLS. Defaults to
-        QUORATE_CERTS_DIR. The files are read once, by this function.
+        QUORATE_CERTS_DIR. Replaced files take effect within a second.
     user: selects a certificate if the directory has several. Defaults to QUORATE_USER.
     ca, cert, key: paths of individual files, as an alternative to `certs_dir`.
     access_token: authenticates the client instead of a certificate. Defaults to QUORATE_ACCESS_TOKEN. Without
         TLS it is sent in plaintext.
+    access_token_file: a file with the token, which overrides `access_token`. It may be replaced at any time.
     context: the name of a context saved by `quorate login`, which supplies the endpoints and credentials that
         are not set otherwise. Defaults to QUORATE_CONTEXT, then to the current context unless endpoints or
         certificates are set.
@@ -86,6 +88,7 @@ def connect(
         cert=cert,
         key=key,
         access_token=access_token,
+        access_token_file=access_token_file,
         context=context,
     )
     return Client(Link(options), options.keyspace)
@@ -609,8 +612,8 @@ class Client(Operations):
 
         on_change: called with the first version before this returns, and then with each new one. If it
             raises, the previous values stay, the instance is unhealthy, and the call is retried within 4 s.
-        cache_dir: the directory of the last-known-good copy, which is used if the cluster is unavailable at
-            startup. Defaults to QUORATE_CACHE, then to no copy. The copy holds secrets in plaintext.
+        cache_dir: the directory of the last-known-good copy, which is used at startup if the cluster has no
+            values that work. Defaults to QUORATE_CACHE, then to no copy. It holds secrets in plaintext.
         cache_max_age: the maximum age of a usable copy, in seconds.
 
         Raises ClientError if there are no values to start with, or the exception of the first `on_change`.

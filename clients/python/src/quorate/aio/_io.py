@@ -35,7 +35,7 @@ class Transport:
 
     def __init__(self, options: Options) -> None:
         self._options = options
-        self._channels: dict[int, grpc.aio.Channel] = {}
+        self._channels: dict[tuple[int, object], grpc.aio.Channel] = {}
         self._is_closed = False
         has_poller = Transport._poller_process in (None, this_process())
         self._blocking = None if has_poller else blocking.Transport(options)
@@ -86,15 +86,15 @@ class Transport:
     def _channel(self, index: int) -> grpc.aio.Channel:
         if self._is_closed:
             raise ClientError("the client is closed")
-        if index not in self._channels:
+        target, credentials = self._options.target(index)
+        if (index, credentials) not in self._channels:
             Transport._poller_process = this_process()
-            target, credentials = self._options.target(index)
-            self._channels[index] = (
+            self._channels[index, credentials] = (
                 grpc.aio.insecure_channel(target, options=CHANNEL_OPTIONS)
                 if credentials is None
                 else grpc.aio.secure_channel(target, credentials, options=CHANNEL_OPTIONS)
             )
-        return self._channels[index]
+        return self._channels[index, credentials]
 
 
 def _as_future(call: Any) -> asyncio.Future[Any]:

@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 # The delays before background work is retried after a transient and a permanent error.
 RETRY_SECONDS = 1.0
 PERMANENT_RETRY_SECONDS = 60.0
+# The delay after an error that a restore or a new token ends.
+RECOVERY_RETRY_SECONDS = 4.0
 # The interval at which an idle watcher checks whether it was cancelled.
 CANCEL_CHECK_SECONDS = 1.0
 
@@ -23,6 +25,8 @@ def retry_delay(error: ClientError) -> float:
     # A new lease or a new watch does not have these problems.
     if error.is_retryable or error.reason in ("LEASE_NOT_FOUND", "REVISION_COLLECTED"):
         return jittered(RETRY_SECONDS)
+    if error.reason in ("KEYSPACE_NOT_FOUND", "UNAUTHENTICATED"):
+        return RECOVERY_RETRY_SECONDS
     return PERMANENT_RETRY_SECONDS
 
 
