@@ -158,12 +158,14 @@ def test_rotated_certificates_are_reread(cluster, root, fleet, tmp_path):
     fleet.start("certs")
     fleet.stop()
     root.put("certs/version", "2")
-    for command in ("create-ca", "create-client root"):
+    [certificate] = cluster.root_certs.glob("client.*.crt")
+    user = certificate.stem.removeprefix("client.")
+    for command in ("create-ca", f"create-client {user}"):
         cluster.run(f"cert {command}", certs=certs)
     fleet.each(lambda it: it.connect(token="", certs_dir=str(certs), timeout_ms=1000))
     fleet.start("certs")
     fleet.expect(version="1")
-    for name in ("ca.crt", "client.root.crt", "client.root.key"):
+    for name in ("ca.crt", f"client.{user}.crt", f"client.{user}.key"):
         shutil.copy(cluster.root_certs / name, certs)
     fleet.expect(version="2")
     fleet.stop()

@@ -91,7 +91,8 @@ func (r *configReporter) run(ctx context.Context, client *Client, key string) {
 			lease, err = client.Lease(ctx, reportTTL)
 		}
 		if err == nil {
-			_, err = client.Put(ctx, key, report, WithLease(lease), linearizable)
+			// A canceled write could overwrite the last report.
+			_, err = client.Put(context.WithoutCancel(ctx), key, report, WithLease(lease), linearizable)
 		}
 		if stored = report; err != nil {
 			stored = nil

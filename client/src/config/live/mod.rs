@@ -68,6 +68,8 @@ struct Shared {
     state: watch::Sender<InstanceState>,
     lease: parking_lot::Mutex<Option<LeaseId>>,
     latest_report: parking_lot::Mutex<Option<InstanceReport>>,
+    /// Held while a report is in flight.
+    report_lock: tokio::sync::Mutex<()>,
     /// The prefix under which the instance reports.
     bundle: Option<ConfigPrefix>,
     copy: Option<parking_lot::Mutex<CopyFile>>,
@@ -165,6 +167,7 @@ impl LiveConfig {
             state: watch::Sender::new(state),
             lease: parking_lot::Mutex::new(None),
             latest_report: parking_lot::Mutex::new(None),
+            report_lock: tokio::sync::Mutex::new(()),
             bundle: bundle_of(cached.prefix()),
             copy: copy.map(parking_lot::Mutex::new),
             warnings: sender,
@@ -277,6 +280,8 @@ impl LiveConfig {
     /// Stops following, and removes the instance's report. A rollout continues without this instance; one that
     /// is dropped instead counts as crashed.
     pub async fn close(mut self) {
+        // A cancelled write could overwrite the last report.
+        let _idle = tokio::time::timeout(CLOSE_TIMEOUT, self.shared.report_lock.lock()).await;
         self.tasks.shutdown().await;
         self.shared
             .state

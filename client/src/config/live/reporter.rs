@@ -65,6 +65,7 @@ async fn report_under_new_lease(shared: &Shared, key: &Bytes) -> Result<(), Clie
                 ..WriteOptions::default()
             };
             let value = serde_json::json!(report).to_string();
+            let _in_flight = shared.report_lock.lock().await;
             shared.client.put_with(key.clone(), value, options).await?;
             stored = report;
         }

@@ -24,6 +24,8 @@ def announce_exit(process: Process, options: Options, keyspace: str, key: bytes,
         health.set_failure(CRASHED)
     report = health.stop()
     if report is not None:
+        # An earlier report must not overwrite this one.
+        health.is_idle.wait(options.timeout)
         request = kv.PutRequest(keyspace=keyspace, key=key, value=report, ttl_ms=STOPPED_TTL_SECONDS * 1000)
         # Some versions of Python cannot start threads at this point.
         with contextlib.suppress(ClientError, RuntimeError), contextlib.closing(Link(options)) as link:

@@ -118,6 +118,8 @@ class Health:
     """What an instance reports. Safe for concurrent use."""
 
     def __init__(self) -> None:
+        self.is_idle = threading.Event()
+        """Cleared while a report may be in flight."""
         self._lock = threading.Lock()
         self._version: Version | None = None
         self._is_stopped = False

@@ -104,7 +104,8 @@ class Certificates:
         contents = [_read(ca), *([_read(key, is_secret=True), _read(cert)] if cert and key else [])]
         is_complete = len(contents) >= len(self._contents) and all(b"-----END " in pem for pem in contents)
         if not self._contents or (contents != self._contents and is_complete and not _is_mismatch(cert, key)):
-            self._contents, self._credentials = contents, grpc.ssl_channel_credentials(*contents)
+            named = dict(zip(("root_certificates", "private_key", "certificate_chain"), contents))
+            self._contents, self._credentials = contents, grpc.ssl_channel_credentials(**named)
         return self._credentials
 
 

@@ -44,7 +44,8 @@ export class Reporter {
       }
       try {
         lease ??= await client.lease(REPORT_TTL_MS, { signal });
-        await client.put(key, report, { lease, level: "linearizable", signal });
+        // Without the signal: an aborted write could overwrite the last report.
+        await client.put(key, report, { lease, level: "linearizable" });
         stored = report;
       } catch (error) {
         stored = undefined;

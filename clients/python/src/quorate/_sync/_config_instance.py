@@ -141,8 +141,10 @@ class Instance:
             if self._lease is not None and self._lease.is_lost:
                 self._lease._renewer.cancel()
                 self._lease, stored = None, None
+            self.health.is_idle.clear()
             report, delay = self.health.report(), 0.0
             if report is None or report == stored:
+                self.health.is_idle.set()
                 self.health_changed.wait(RETRY_SECONDS)
                 continue
             try:
@@ -151,12 +153,19 @@ class Instance:
                 stored = report
             except ClientError as error:
                 stored, delay = None, retry_delay(error)
+            finally:
+                self.health.is_idle.set()
 
     def withdraw(self) -> None:
         """Removes the report, or marks it as stopped. If that fails, it expires with its lease."""
         lease, self._lease = self._lease, None
         if lease is not None:
-            if report := self.health.stop():
-                with contextlib.suppress(ClientError):
-                    self._client.put(self._key, report, ttl=state.STOPPED_TTL_SECONDS, level=LEVEL)
+            self._announce_stop()
             lease._abandon()
+            # A cancelled report may have overwritten it. Without the lease, none can.
+            self._announce_stop()
+
+    def _announce_stop(self) -> None:
+        if report := self.health.stop():
+            with contextlib.suppress(ClientError):
+                self._client.put(self._key, report, ttl=state.STOPPED_TTL_SECONDS, level=LEVEL)
