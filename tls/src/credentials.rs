@@ -167,9 +167,27 @@ impl Credentials {
         &self.dir
     }
 
-    /// The certificates in use: those of the CAs, and this holder's.
+    /// The certificates in use: those of the CAs, and this holder's chain.
     pub fn installed(&self) -> Vec<LoadedCertificate> {
         self.current().installed.clone()
+    }
+
+    /// Returns an expired certificate that this holder depends on: its own, or that of a CA above it. Other CAs
+    /// do not count, and neither does one that has been renewed under the same name.
+    pub fn expired(&self) -> Option<LoadedCertificate> {
+        let current = self.current();
+        let mut all = current.installed.iter();
+        let own = all.find(|it| it.file != files::CA_CERTIFICATE);
+        let chain = std::iter::successors(own, |child| {
+            let authorities = current.installed.iter().filter(|it| it.certificate.is_ca);
+            let issuers = authorities.filter(|it| it.certificate.name == child.certificate.issuer);
+            issuers.max_by_key(|it| it.certificate.not_after)
+        });
+        // A root is its own issuer.
+        let mut chain = chain.take(current.installed.len());
+        chain
+            .find(|it| it.certificate.not_after < seconds_now())
+            .cloned()
     }
 
     /// Returns a receiver that is notified whenever new files are loaded.
@@ -268,10 +286,13 @@ impl FileContents {
                 } else if let Some(problem) = client_problem(roots, &chain) {
                     return Err(refused(problem));
                 }
-                installed.push(LoadedCertificate {
-                    file: identity.certificate_file.clone(),
+                let intermediates = chain[1..].iter().filter_map(|der| Certificate::parse(der));
+                let file = &identity.certificate_file;
+                let own = std::iter::once(certificate).chain(intermediates);
+                installed.extend(own.map(|certificate| LoadedCertificate {
+                    file: file.clone(),
                     certificate,
-                });
+                }));
                 client
                     .with_client_auth_cert(chain, key)
                     .map_err(|error| damaged(&dir.join(&identity.key_file), &error))?

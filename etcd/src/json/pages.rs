@@ -119,6 +119,10 @@ async fn run_checks(store: &EtcdStore, checks: &[Check], query: &[&str]) -> Resp
 }
 
 async fn probe(store: &EtcdStore, linearizable: bool) -> Result<(), String> {
+    // The local check is also the liveness probe, and a restart would not help.
+    if linearizable && let Some(problem) = store.gateway.node().certificate_problem() {
+        return Err(problem);
+    }
     let probe = EtcdLook {
         linearizable,
         ..EtcdLook::default()

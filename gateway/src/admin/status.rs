@@ -216,6 +216,9 @@ impl Gateway {
         if let Some(trouble) = self.node().problem() {
             return Err(trouble);
         }
+        if let Some(problem) = self.node().certificate_problem() {
+            return Err(problem);
+        }
         if self.node().is_disk_stalled() {
             return Err("the disk is stalled".to_owned());
         }

@@ -9,6 +9,8 @@ use tracing_mutex::parkinglot::Mutex;
 /// The subject of an alarm. Each subject has at most one message at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum AlarmSubject {
+    /// This node's certificate has expired.
+    CertificateExpired,
     /// This node's clock is far from its peers' clocks.
     Clock,
     /// The replicas of a range that this node leads have diverged.
@@ -26,7 +28,7 @@ pub(crate) enum AlarmSubject {
 }
 
 impl AlarmSubject {
-    const KINDS: [&'static str; 7] = [
+    const KINDS: [&'static str; 8] = [
         "clock",
         "replicas-differ",
         "stopped-replica",
@@ -34,10 +36,12 @@ impl AlarmSubject {
         "range-stalled",
         "task-failing",
         "secret-key",
+        "certificate-expired",
     ];
 
     fn kind(self) -> &'static str {
         match self {
+            AlarmSubject::CertificateExpired => Self::KINDS[7],
             AlarmSubject::Clock => Self::KINDS[0],
             AlarmSubject::Diverged(_) => Self::KINDS[1],
             AlarmSubject::Stopped(_) => Self::KINDS[2],
@@ -93,6 +97,11 @@ impl Alarms {
         if alarms.len() != before {
             update_gauges(&alarms);
         }
+    }
+
+    /// The message of an alarm, if it is raised.
+    pub(crate) fn message(&self, subject: AlarmSubject) -> Option<String> {
+        self.0.lock().get(&subject).cloned()
     }
 
     /// Whether an alarm is raised for the subject.

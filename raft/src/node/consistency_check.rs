@@ -108,6 +108,7 @@ impl Inner {
             self.alarms.retain(|subject| match subject {
                 AlarmSubject::Diverged(range) => led.contains_key(&range),
                 AlarmSubject::Clock
+                | AlarmSubject::CertificateExpired
                 | AlarmSubject::Stopped(_)
                 | AlarmSubject::DiskStalled
                 | AlarmSubject::SecretKey

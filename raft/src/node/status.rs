@@ -16,6 +16,7 @@ use quorate_proto::v1::{NodeStatus, PeerView, ReplicaStatus};
 use quorate_types::{NodeId, boxed_future};
 
 use crate::group::Group;
+use crate::node::alarms::AlarmSubject;
 use crate::node::{Inner, RaftNode};
 
 /// Space on the disk that holds a node's data directory, in bytes. Both fields are 0 if unknown.
@@ -292,7 +293,7 @@ impl Inner {
 impl RaftNode {
     /// Raises the `secret-key` alarm with this text, or clears it.
     pub fn set_secret_key_alarm(&self, text: Option<String>) {
-        let (alarms, subject) = (&self.inner.alarms, super::alarms::AlarmSubject::SecretKey);
+        let (alarms, subject) = (&self.inner.alarms, AlarmSubject::SecretKey);
         match text {
             Some(text) => alarms.raise(subject, text),
             None => alarms.clear(subject),
@@ -302,6 +303,18 @@ impl RaftNode {
     /// Why this node does not serve, or `None` if it does.
     pub fn problem(&self) -> Option<String> {
         self.inner.problem()
+    }
+
+    /// Raises the alarm about an expired certificate with this message, or clears it.
+    pub fn set_certificate_problem(&self, problem: Option<String>) {
+        self.inner
+            .alarms
+            .set(AlarmSubject::CertificateExpired, problem);
+    }
+
+    /// The message of the alarm about an expired certificate, if it is raised.
+    pub fn certificate_problem(&self) -> Option<String> {
+        self.inner.alarms.message(AlarmSubject::CertificateExpired)
     }
 }
 

@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_gateway::WeakGateway;
 use quorate_tls::{Credentials, LoadedCertificate};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::MissedTickBehavior;
@@ -78,6 +79,21 @@ pub fn start(credentials: Arc<Credentials>) -> io::Result<()> {
         }
     });
     Ok(())
+}
+
+/// Keeps the alarm about an expired certificate up to date, until the gateway is dropped.
+pub(crate) async fn report_expiry(credentials: Arc<Credentials>, gateway: WeakGateway) {
+    while let Some(gateway) = gateway.upgrade() {
+        let problem = credentials.expired().map(|it| {
+            let (file, end) = (it.file, it.certificate.expiry_text());
+            format!(
+                "the certificate in {file} expired at {end}, so new connections fail; replace it"
+            )
+        });
+        gateway.node().set_certificate_problem(problem);
+        drop(gateway);
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Exports the expiry of each file in use, and returns their names. The series of `previous` files that are
