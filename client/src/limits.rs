@@ -76,5 +76,6 @@ pub const LEARN_PAUSE: Duration = Duration::from_secs(2);
 
 /// HTTP/2 flow control windows, bytes: of one stream, of one connection.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// See [`STREAM_WINDOW_BYTES`].
-pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
+/// See [`STREAM_WINDOW_BYTES`], which bounds the memory. h2 closes a connection once the overhead of its small
+/// unread frames reaches half of this, and one watch that is not read can have 30 MiB of overhead.
+pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;

@@ -12,7 +12,8 @@ use quorate_gateway::Gateway;
 use quorate_gateway::access::middleware::AuthMiddleware;
 use quorate_gateway::request::handler::{Handler, Services};
 use quorate_gateway::server::grpc::{ServeError, watch_health};
-use quorate_gateway::server::http::{HttpVersions, serve_handler};
+use quorate_gateway::server::http::serve_port;
+use quorate_gateway::server::port::{HEALTH_CHECK_PATH, HttpVersions, PortService};
 use quorate_gateway::server::secure::Listener;
 use quorate_gateway::server::unsent::count_unsent;
 use quorate_proto::etcd::etcdserverpb::auth_server::AuthServer;
@@ -130,8 +131,15 @@ async fn serve(
         if is_grpc { &grpc } else { &pages }.run(request)
     });
     let handler = handler.map_response(count_unsent(&admission));
-    serve_handler("etcd", handler, HttpVersions::Http1And2, listener, stopped).await;
+    let service = PortService::grpc("etcd", HttpVersions::Http1And2, handler, is_probe);
+    serve_port(service, listener, stopped).await;
     Ok(())
+}
+
+fn is_probe(path: &str) -> bool {
+    matches!(path, HEALTH_CHECK_PATH | "/health" | "/metrics")
+        || path.starts_with("/livez")
+        || path.starts_with("/readyz")
 }
 
 /// Keeps the gRPC health service up to date. As in etcd, it reports only the whole server (the empty service

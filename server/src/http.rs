@@ -2,24 +2,21 @@
 //!
 //! Liveness and readiness are open to all, because probes have no certificate. With TLS, the other pages
 //! require a client certificate. With access control enabled, they require a user, as `page_rules`
-//! defines.
+//! defines. The optional metrics port serves only metrics and probes, to all.
 
-use std::io;
-use std::net::SocketAddr;
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use axum::extract::connect_info::Connected;
-use axum::extract::{ConnectInfo, Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::http::{StatusCode, Uri};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use axum::serve::{IncomingStream, Listener as Incoming};
 use axum::{Json, Router};
+use futures::FutureExt;
 use futures::future::BoxFuture;
-use futures::stream::{BoxStream, StreamExt};
 use metrics_exporter_prometheus::PrometheusHandle;
 use quorate_cluster::access::view::Requirement;
 use quorate_gateway::Gateway;
@@ -27,24 +24,22 @@ use quorate_gateway::access::rules::Rule;
 use quorate_gateway::access::{Principal, origin};
 use quorate_gateway::metrics::{METRICS_CONTENT_TYPE, observe_admission};
 use quorate_gateway::monitoring;
-use quorate_gateway::server::secure::{Connection, Listener};
+use quorate_gateway::request::handler::Handler;
+use quorate_gateway::server::http::serve_port;
+use quorate_gateway::server::port::{HttpVersions, PortService};
+use quorate_gateway::server::secure::Listener;
 use quorate_proto::internal::ReplicaReport;
 use quorate_tls::Caller;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tonic::Code;
 
+use crate::allowlist::Allowlist;
 use crate::page_rules::page_rule;
 use crate::{api, console};
 
-/// The target of this module's log events. Operators' log filters name it, so it must not change.
-const LOG_TARGET: &str = "quorate_gateway::server::http";
 /// Maximum time that a readiness probe waits for replicas to catch up.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
-/// Maximum number of open connections on the HTTP port.
-const HTTP_CONNECTIONS_MAX: usize = 256;
-/// Pause after a failed accept, for example when file descriptors are exhausted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 struct Shared {
@@ -54,103 +49,100 @@ struct Shared {
     has_caught_up: Arc<AtomicBool>,
 }
 
-/// The HTTP routes of one node.
-pub fn router(gateway: Gateway, metrics: PrometheusHandle) -> Router {
+/// The routes for metrics and health checks.
+fn probe_routes(gateway: Gateway, metrics: PrometheusHandle) -> Router {
     Router::new()
         .route("/metrics", get(show_metrics))
         .route("/healthz", get(show_health))
         .route("/readyz", get(show_readiness))
-        .route("/debug/ranges", get(show_ranges))
         .with_state(Shared {
-            gateway: gateway.clone(),
+            gateway,
             metrics,
             has_caught_up: Arc::default(),
         })
+}
+
+fn is_probe(path: &str) -> bool {
+    matches!(path, "/metrics" | "/healthz" | "/readyz")
+}
+
+/// The HTTP routes of one node.
+pub fn router(gateway: Gateway, metrics: PrometheusHandle) -> Router {
+    probe_routes(gateway.clone(), metrics)
+        .route(
+            "/debug/ranges",
+            get(show_ranges).with_state(gateway.clone()),
+        )
         .merge(monitoring::router())
         .merge(api::router(gateway.clone()))
         .merge(console::router(gateway))
 }
 
 /// Serves the HTTP routes until `stopped`.
-///
-/// # Errors
-///
-/// An I/O error of the listener.
 pub fn serve_http(
+    gateway: Gateway,
+    metrics: PrometheusHandle,
+    allowlist: Allowlist,
+    listener: Listener,
+    stopped: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, ()> {
+    let (allowlist, is_secure) = (Arc::new(allowlist), listener.is_secure());
+    let auth = PageAuth {
+        gateway: gateway.clone(),
+        allowlist: allowlist.clone(),
+        is_secure,
+    };
+    let pages = router(gateway, metrics).layer(from_fn_with_state(auth, authorize_page));
+    let service = PortService {
+        name: "http",
+        // The TLS handshake offers only HTTP/1.1.
+        versions: if is_secure {
+            HttpVersions::Http1
+        } else {
+            HttpVersions::Http1And2
+        },
+        handler: allowlist
+            .clone()
+            .with_cors(Handler::from_service(pages.with_state(()))),
+        refusal: allowlist.with_cors(port_full()),
+        is_exempt: is_probe,
+    };
+    serve_port(service, listener, stopped)
+}
+
+/// Serves only metrics and health checks, without authentication, until `stopped`.
+pub(crate) fn serve_probes(
     gateway: Gateway,
     metrics: PrometheusHandle,
     listener: Listener,
     stopped: BoxFuture<'static, ()>,
-) -> BoxFuture<'static, io::Result<()>> {
-    let auth = PageAuth {
-        gateway: gateway.clone(),
-        is_secure: listener.is_secure(),
+) -> BoxFuture<'static, ()> {
+    let service = PortService {
+        name: "metrics",
+        versions: HttpVersions::Http1,
+        handler: Handler::from_service(probe_routes(gateway, metrics)),
+        refusal: port_full(),
+        is_exempt: is_probe,
     };
-    let pages = router(gateway, metrics).layer(from_fn_with_state(auth, authorize_page));
-    Box::pin(async move {
-        let listener = Connections {
-            address: listener.local_addr()?,
-            incoming: listener.connections("http", HTTP_CONNECTIONS_MAX).boxed(),
-        };
-        let pages = pages.into_make_service_with_connect_info::<PageCaller>();
-        let served = axum::serve(listener, pages).with_graceful_shutdown(stopped);
-        served.await
-    })
+    serve_port(service, listener, stopped)
 }
 
-/// Adapts the port's stream of connections to axum's listener trait.
-struct Connections {
-    address: SocketAddr,
-    incoming: BoxStream<'static, io::Result<Connection>>,
-}
-
-impl Incoming for Connections {
-    type Io = Connection;
-    type Addr = Option<SocketAddr>;
-
-    async fn accept(&mut self) -> (Connection, Option<SocketAddr>) {
-        loop {
-            match self.incoming.next().await {
-                Some(Ok(connection)) => {
-                    let address = connection.caller().address;
-                    return (connection, address);
-                }
-                Some(Err(error)) => {
-                    tracing::debug!(target: LOG_TARGET, %error, "failed to accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
-                // A listener's stream never ends.
-                None => std::future::pending().await,
-            }
-        }
-    }
-
-    fn local_addr(&self) -> io::Result<Option<SocketAddr>> {
-        Ok(Some(self.address))
-    }
-}
-
-/// The client of an HTTP request.
-#[derive(Clone, Debug)]
-struct PageCaller(Caller);
-
-impl Connected<IncomingStream<'_, Connections>> for PageCaller {
-    fn connect_info(stream: IncomingStream<'_, Connections>) -> PageCaller {
-        PageCaller(stream.io().caller())
-    }
+fn port_full() -> Handler {
+    Handler::new(|request| ready(api::port_full(request.headers())).boxed())
 }
 
 /// The state of the auth middleware for HTTP pages.
 #[derive(Clone)]
 struct PageAuth {
     gateway: Gateway,
+    allowlist: Arc<Allowlist>,
     is_secure: bool,
 }
 
 /// The auth middleware, which authorizes and audits the pages that are not public.
 async fn authorize_page(
     State(auth): State<PageAuth>,
-    ConnectInfo(PageCaller(caller)): ConnectInfo<PageCaller>,
+    Extension(caller): Extension<Caller>,
     mut request: Request,
     next: Next,
 ) -> Response {
@@ -169,7 +161,6 @@ async fn authorize_page(
         Some((code, reason)) => (code, format!("{reason}\n")).into_response(),
         None => {
             request.extensions_mut().insert(principal);
-            request.extensions_mut().insert(caller);
             next.run(request).await
         }
     };
@@ -197,15 +188,19 @@ impl PageAuth {
             return Some((code, error.to_string()));
         }
         let path = request.uri().path();
-        let is_guarded = is_auth_enabled || self.is_secure;
+        let skip_host_check =
+            is_auth_enabled || self.is_secure || self.allowlist.allows_host(request);
+        let is_origin_allowed = self.allowlist.allowed_origin(request).is_some();
         if console::DATA_PAGES.iter().any(|(page, _)| *page == path)
             && let Some(reason) =
-                origin::console_rejection_reason(request.headers(), &catalog, is_guarded)
+                origin::console_rejection_reason(request.headers(), &catalog, skip_host_check)
         {
             return Some((StatusCode::MISDIRECTED_REQUEST, reason));
         }
         if api::is_api_path(path)
-            && let Some(reason) = origin::http_api_rejection_reason(request, &catalog, is_guarded)
+            && !is_origin_allowed
+            && let Some(reason) =
+                origin::http_api_rejection_reason(request, &catalog, skip_host_check)
         {
             return Some((StatusCode::FORBIDDEN, reason));
         }
@@ -266,8 +261,8 @@ async fn show_readiness(State(shared): State<Shared>, uri: Uri) -> (StatusCode, 
     }
 }
 
-async fn show_ranges(State(shared): State<Shared>) -> Json<Value> {
-    let node = shared.gateway.node();
+async fn show_ranges(State(gateway): State<Gateway>) -> Json<Value> {
+    let node = gateway.node();
     let report = node.local_report(false, "").await;
     let ranges: Vec<Value> = report.replicas.iter().map(replica_json).collect();
     Json(json!({ "node": node.node_id().0, "ranges": ranges }))

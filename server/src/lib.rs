@@ -11,15 +11,18 @@
 
 pub mod address;
 mod admin;
+pub mod allowlist;
 mod api;
 pub mod audit;
 mod backup;
 pub mod certificates;
 mod console;
 mod data_dir;
+mod file_limit;
 mod grpc;
 mod http;
 pub mod jwt_keys;
+mod leader_changes;
 mod links;
 mod node_load;
 mod notify;

@@ -3,6 +3,8 @@
 //!
 //! This is the only place where the components are wired together. Each is implemented in its own crate.
 
+mod listeners;
+
 use std::error::Error;
 use std::io;
 use std::net::IpAddr;
@@ -28,13 +30,15 @@ use quorate_raft::{DiskSpace, Environment, RaftNode, RaftNodeOptions, StartError
 use quorate_storage::disk::{DirLock, Disk, FaultDisk, RealDisk};
 use quorate_storage::engine::{Engine, EngineError, EngineOptions};
 use quorate_storage::log::{LogError, LogIdentity, LogOptions, NodeLog};
-use quorate_tls::{Acceptor, CertificateOwner, CertsError, Credentials, Port};
+use quorate_tls::{CertificateOwner, CertsError, Credentials};
 use quorate_types::{ClientId, NodeId, chain, stable_hash};
 use thiserror::Error;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use crate::address::{HostPort, is_outside_loopback};
+use self::listeners::Listeners;
+pub use self::listeners::listen;
+use crate::address::HostPort;
+use crate::allowlist::Allowlist;
 use crate::audit::log::{AuditLog, Limits as AuditLimits};
 use crate::certificates;
 use crate::jwt_keys::{self, JwtSource};
@@ -84,8 +88,12 @@ pub struct ServerOptions {
     pub listen: HostPort,
     /// The gRPC address advertised to others. Defaults to `listen`.
     pub advertise: Option<HostPort>,
-    /// The HTTP listen address, for metrics and health checks.
+    /// The listen address of the HTTP API, the console, metrics and health checks.
     pub http_listen: HostPort,
+    /// The additional host names and origins that the HTTP port accepts.
+    pub http_allowlist: Allowlist,
+    /// The listen address of a plaintext port with only metrics and health checks, if any.
+    pub metrics_listen: Option<HostPort>,
     /// The listen address for etcd clients, or `None` to disable the etcd API.
     pub etcd_listen: Option<HostPort>,
     /// The keyspace served to etcd clients.
@@ -295,17 +303,7 @@ async fn serve(
         Some(dir) => Some(Credentials::open(dir, CertificateOwner::Node)?),
         None => None,
     };
-    let listen = async |address, port| {
-        let acceptor = credentials.clone().map(|it| Acceptor::new(it, port));
-        let listener = listen(address, options.may_be_exposed()).await?;
-        Ok::<_, ServerError>(Listener::new(listener, acceptor))
-    };
-    let grpc = listen(&options.listen, Port::Grpc).await?;
-    let http = listen(&options.http_listen, Port::Http).await?;
-    let etcd = match &options.etcd_listen {
-        Some(address) => Some(listen(address, Port::Etcd).await?),
-        None => None,
-    };
+    let listeners = Listeners::open(options, credentials.as_ref()).await?;
     let metrics = match recorder {
         Some(metrics) => metrics.clone(),
         None => {
@@ -322,6 +320,10 @@ async fn serve(
     let transport = transport_options(options, credentials.clone());
     let node = start(options, transport.clone()).await?;
     if let Some(credentials) = credentials {
+        tokio::spawn(certificates::watch::report_expiry(
+            credentials.clone(),
+            node.gateway.downgrade(),
+        ));
         tokio::spawn(watch_auth_enabled(credentials, node.raft.watch_catalog()));
     }
     // Not earlier, so that a signal ends a start that waits for peers. Not later, because a node that has
@@ -343,24 +345,37 @@ async fn serve(
     let load = node_load::start(options.dir.clone());
     node.raft.set_load(move || *load.borrow());
     node.gateway.spawn_nodes_wanted_metric();
+    tokio::spawn(crate::leader_changes::count(node.gateway.downgrade()));
+    metrics::gauge!("quorate_engine_memory_max_bytes").set(options.engine_memory_max_bytes as f64);
     let peers = PeerService::new(transport, node.raft.peer_handler(), peers_stopped);
     let peers = Services::default().add_service(peers.into_server());
     let handler = peers.with_fallback(crate::grpc_handler(&node.gateway)?);
     let handler = audit_peer_refusals(&node.gateway, handler);
     let mut serving = tokio::spawn(quorate_gateway::serve_grpc(
         handler,
-        grpc,
+        listeners.grpc,
         until(stopped.clone()),
     ));
     let pages = crate::serve_http(
         node.gateway.clone(),
         metrics.clone(),
-        http,
+        options.http_allowlist.clone(),
+        listeners.http,
         until(stopped.clone()),
     );
     let pages = tokio::spawn(pages);
-    let etcd =
-        etcd.map(|listener| serve_etcd(options, &node, metrics, listener, until(stopped.clone())));
+    let probes = listeners.metrics.map(|listener| {
+        let (gateway, stopped) = (node.gateway.clone(), until(stopped.clone()));
+        tokio::spawn(crate::http::serve_probes(
+            gateway,
+            metrics.clone(),
+            listener,
+            stopped,
+        ))
+    });
+    let etcd = listeners
+        .etcd
+        .map(|listener| serve_etcd(options, &node, metrics, listener, until(stopped.clone())));
     tracing::info!(target: LOG_TARGET, id = options.id, listen = %options.listen, http = %options.http_listen, "serving");
     notify::report(ServiceState::Ready);
     if options.advertise.is_none() && options.listen.is_wildcard() {
@@ -399,6 +414,9 @@ async fn serve(
         }
     }
     pages.abort();
+    if let Some(probes) = probes {
+        probes.abort();
+    }
     if let Some(etcd) = etcd {
         etcd.abort();
     }
@@ -455,29 +473,6 @@ fn serve_etcd(
         listener,
         stopped,
     ))
-}
-
-/// Binds the first available address that `address` resolves to. The loopback check applies to the resolved
-/// addresses.
-pub async fn listen(address: &HostPort, may_be_exposed: bool) -> Result<TcpListener, ServerError> {
-    let failed = |source| ServerError::Listen {
-        address: address.clone(),
-        source,
-    };
-    let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
-    for resolved in address.resolve().await.map_err(failed)? {
-        if is_outside_loopback(resolved.ip()) && !may_be_exposed {
-            return Err(ServerError::Exposed {
-                address: address.clone(),
-                resolved: resolved.ip(),
-            });
-        }
-        match TcpListener::bind(resolved).await {
-            Ok(listener) => return Ok(listener),
-            Err(error) => last_error = error,
-        }
-    }
-    Err(failed(last_error))
 }
 
 impl ServerOptions {

@@ -379,13 +379,24 @@ impl Drop for Cluster {
 impl Node {
     /// Starts the process, which must not be running.
     pub fn start(&mut self) {
+        self.spawn(Command::new(BINARY));
+    }
+
+    /// Like `start`, with these limits of open files.
+    pub fn start_with_file_limits(&mut self, soft: usize, hard: usize) {
+        let script = format!("ulimit -Sn {soft} && ulimit -Hn {hard} && exec \"$@\"");
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &script, "sh", BINARY]);
+        self.spawn(shell);
+    }
+
+    fn spawn(&mut self, mut command: Command) {
         assert!(self.child.is_none(), "node {} is already running", self.id);
         let log = File::options()
             .create(true)
             .append(true)
             .open(&self.log)
             .unwrap();
-        let mut command = Command::new(BINARY);
         command.envs(self.fault.map(|fault| ("QUORATE_PLANT", fault)));
         command
             .args(&self.arguments)

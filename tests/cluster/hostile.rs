@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
-use quorate_gateway::CONNECTIONS_MAX;
+use quorate_gateway::ConnectionLimits;
 use quorate_proto::v1;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_types::limits::MESSAGE_MAX_BYTES;
@@ -14,6 +14,7 @@ use tonic_types::StatusExt;
 
 use crate::harness::Cluster;
 
+const CONNECTIONS_MAX: usize = ConnectionLimits::GRPC.clients;
 /// More than a node's connection limit.
 const IDLE_CONNECTIONS: usize = 10_000;
 /// Allowance for open files other than connections.

@@ -14,7 +14,8 @@ pub struct Replay<S> {
 }
 
 impl<S> Replay<S> {
-    pub(crate) fn new(read_ahead: Vec<u8>, inner: S) -> Replay<S> {
+    /// Creates a stream that yields `read_ahead` first.
+    pub fn new(read_ahead: Vec<u8>, inner: S) -> Replay<S> {
         Replay { read_ahead, inner }
     }
 

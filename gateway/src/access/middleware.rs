@@ -31,7 +31,7 @@ use crate::request::list_limit;
 /// How often a stream's token is checked for expiry while the catalog does not change.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The prefix of the paths of the service that nodes call.
-const PEER_SERVICE: &str = "/quorate.internal.v1.Peer/";
+pub(crate) const PEER_SERVICE: &str = "/quorate.internal.v1.Peer/";
 
 /// The auth middleware for the services of one port. Cheap to clone.
 #[derive(Clone, Debug)]

@@ -1,10 +1,10 @@
 //! Checks that stop web pages from using a node through their visitors' browsers.
 //!
-//! The node sends no CORS headers, so pages of other origins cannot read its responses. They can still send a
+//! Without CORS headers, pages of other origins cannot read the node's responses. They can still send a
 //! `POST` (cross-site request forgery), which `Sec-Fetch-Site` or `Origin` gives away. With DNS rebinding, a
 //! foreign page whose host name resolves to this node is same-origin to the browser. Unless TLS or
 //! authentication protects the data, a browser must therefore address the node by an IP address, `localhost`,
-//! or the host name of a node in the catalog.
+//! or the host name of a node in the catalog. The HTTP port exempts the hosts and origins that are configured.
 
 use std::net::IpAddr;
 
@@ -76,27 +76,30 @@ pub fn api_rejection_reason<B>(gateway: &Gateway, request: &Request<B>) -> Optio
     unknown_host_reason(host, &catalog)
 }
 
-/// Returns the reason to refuse a request to the HTTP API, or `None` to accept it. `is_guarded`: TLS or
-/// authentication protects the data.
+/// Returns the reason to refuse a request to the HTTP API, or `None` to accept it. `skip_host_check`: TLS
+/// or authentication protects the data, or the operator has allowed the host.
 ///
 /// A rebound page's `GET` has no header that tells it from another client's, so all reads need a known host.
 pub fn http_api_rejection_reason<B>(
     request: &Request<B>,
     catalog: &CatalogView,
-    is_guarded: bool,
+    skip_host_check: bool,
 ) -> Option<String> {
     let headers = request.headers();
     let host = header(headers, HOST.as_str()).unwrap_or_default();
     if is_cross_site(headers, host) {
-        return Some(CROSS_SITE_REASON.to_owned());
+        return Some(format!(
+            "{CROSS_SITE_REASON}; `quorate server --http-allowed-origins` lets a site read"
+        ));
     }
     let may_be_browser = request.method().is_safe() || headers.contains_key(ORIGIN);
-    if is_guarded || !may_be_browser {
+    if skip_host_check || !may_be_browser {
         return None;
     }
     let reason = unknown_host_reason(host, catalog)?;
     Some(format!(
-        "{reason}; other clients can send `Host: localhost`. With TLS or access control, any name works"
+        "{reason}; other clients can send `Host: localhost`. To allow the name, start the node with \
+         --http-allowed-hosts, or use TLS or access control"
     ))
 }
 

@@ -1,265 +1,363 @@
-//! Limits the open connections of one port. At the limit, a new connection evicts the one that has been idle
-//! longest. If none is idle, the new one is closed.
+//! Limits the open connections of one port, and reserves some of them for probes and peers.
 //!
-//! Idle clients, however many, therefore cannot use unbounded memory or lock others out. Requests are limited
-//! in `admission` and `pipeline`.
+//! Only a request shows what a connection is for, so there are two limits. A connection takes a socket when it
+//! is accepted, and a client slot with its first request that is not from a probe or a peer. There are more
+//! sockets than slots.
+//!
+//! | exhausted | evicts the longest idle connection | if there is none |
+//! | --- | --- | --- |
+//! | sockets | without a slot | new connections wait in the kernel's backlog |
+//! | client slots | with a slot | the request is refused |
+//!
+//! A connection with a request in flight, such as a watch, is never evicted.
 
 use std::collections::HashMap;
 use std::io;
-use std::net::SocketAddr;
-use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
+use std::task::Waker;
 use std::time::Duration;
 
 use futures::task::AtomicWaker;
-use futures::{Stream, StreamExt};
+use metrics::{Counter, Gauge, counter, gauge};
 use quorate_tls::CertificateDer;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
-use tokio::time::Instant;
-use tonic::transport::server::TcpIncoming;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout};
 use tracing_mutex::parkinglot::Mutex;
 
-/// A connection that was read from within this time is in use, and is not evicted. Peers send heartbeats more
-/// often than this.
-const IDLE_THRESHOLD: Duration = Duration::from_secs(1);
+/// A client that was served within this time is not evicted.
+const CLIENT_IDLE_MIN: Duration = Duration::from_secs(1);
+/// The time that a new connection to a full port has to send its request.
+const UNADMITTED_IDLE_MIN: Duration = Duration::from_millis(500);
+/// Minimum interval between searches for idle connections, which visit all connections.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How many connections a port keeps open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConnectionLimits {
+    /// The connections that clients can use.
+    pub clients: usize,
+    /// Additional connections for probes and peers, and for refusing further clients.
+    pub reserved: usize,
+}
+
+impl ConnectionLimits {
+    /// The limits of a gRPC port, if the process may open enough files.
+    pub const GRPC: ConnectionLimits = ConnectionLimits {
+        clients: 4096,
+        reserved: 256,
+    };
+
+    /// The number of file descriptors that the connections need.
+    pub const fn total(self) -> usize {
+        self.clients + self.reserved
+    }
+}
 
 /// The open connections of one port.
 #[derive(Debug)]
-pub(crate) struct Connections {
-    port: &'static str,
-    max: usize,
-    origin: Instant,
-    open: Mutex<HashMap<u64, Arc<ConnectionState>>>,
-    next_id: AtomicU64,
+pub(super) struct Connections {
+    limits: ConnectionLimits,
+    sockets: Arc<Semaphore>,
+    table: Mutex<Table>,
+    open: Gauge,
+    closed: Counter,
+    refused: Counter,
 }
 
 #[derive(Debug, Default)]
-struct ConnectionState {
-    /// When it was last read from, in microseconds since the port's `origin`.
-    last_read: AtomicU64,
-    is_closed: AtomicBool,
-    reader: AtomicWaker,
-    /// The client's verified certificate chain, with TLS.
-    chain: OnceLock<Vec<CertificateDer<'static>>>,
+struct Table {
+    /// The connections that have a client slot.
+    clients: Pool,
+    unadmitted: Pool,
+    next_id: u64,
 }
 
-/// A connection, counted until it is dropped.
-#[derive(Debug)]
-pub struct TrackedStream {
-    stream: TcpStream,
-    id: u64,
-    state: Arc<ConnectionState>,
-    connections: Arc<Connections>,
+/// Connections that compete for one limit.
+#[derive(Debug, Default)]
+struct Pool {
+    members: HashMap<u64, Arc<ConnectionState>>,
+    /// The idle time and ID of the members that were idle at the last search, in ascending order.
+    idle: Vec<(Duration, u64)>,
+    searched_at: Option<Instant>,
+}
+
+impl Pool {
+    /// Removes the member that has been idle longest, if that is at least `idle_min`.
+    fn remove_idle(&mut self, idle_min: Duration) -> Option<Arc<ConnectionState>> {
+        let now = Instant::now();
+        let idle_time =
+            |state: &ConnectionState| state.idle_time(now).filter(|time| *time >= idle_min);
+        if self
+            .searched_at
+            .is_none_or(|at| now - at >= SEARCH_INTERVAL)
+        {
+            let members = self.members.iter();
+            self.idle = members
+                .filter_map(|(id, state)| Some((idle_time(state)?, *id)))
+                .collect();
+            self.idle.sort_unstable();
+            self.searched_at = Some(now);
+        }
+        while let Some((_, id)) = self.idle.pop() {
+            if self
+                .members
+                .get(&id)
+                .is_some_and(|state| idle_time(state).is_some())
+            {
+                return self.members.remove(&id);
+            }
+        }
+        None
+    }
 }
 
 impl Connections {
     /// Creates an empty set. `port` is the label in metrics.
-    pub(crate) fn new(port: &'static str, max: usize) -> Arc<Connections> {
+    pub(super) fn new(port: &'static str, limits: ConnectionLimits) -> Arc<Connections> {
+        gauge!("quorate_connections_max", "port" => port).set(limits.clients as f64);
         Arc::new(Connections {
-            port,
-            max,
-            origin: Instant::now(),
-            open: Mutex::default(),
-            next_id: AtomicU64::new(0),
+            limits,
+            sockets: Arc::new(Semaphore::new(limits.total())),
+            table: Mutex::default(),
+            open: gauge!("quorate_connections", "port" => port),
+            closed: counter!("quorate_connections_closed_total", "port" => port),
+            refused: counter!("quorate_connections_refused_total", "port" => port),
         })
     }
 
-    /// The incoming connections, except those that were rejected.
-    pub(crate) fn limit(
-        self: Arc<Self>,
-        incoming: TcpIncoming,
-    ) -> impl Stream<Item = io::Result<TrackedStream>> {
-        incoming.filter_map(move |stream| {
-            let tracked = match stream {
-                Ok(stream) => self.track(stream).map(Ok),
-                Err(error) => Some(Err(error)),
-            };
-            std::future::ready(tracked)
-        })
-    }
-
-    /// Accepts a connection, evicting an idle one if the port is full. `None`: it was rejected.
-    fn track(self: &Arc<Self>, stream: TcpStream) -> Option<TrackedStream> {
-        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let open = Arc::new(ConnectionState::default());
-        open.last_read.store(self.now(), Ordering::Relaxed);
-        let mut all = self.open.lock();
-        if all.len() >= self.max && !self.evict_idle(&mut all) {
-            metrics::counter!("quorate_connections_refused_total", "port" => self.port)
-                .increment(1);
-            return None;
-        }
-        all.insert(id, open.clone());
-        self.update_gauge(all.len());
-        drop(all);
-        Some(TrackedStream {
-            stream,
+    /// Registers a new connection. If the port has no free socket, this waits until another one has closed.
+    pub(super) async fn register(self: &Arc<Self>) -> Registration {
+        let socket = loop {
+            if self.sockets.available_permits() == 0 {
+                self.evict(&mut self.table.lock().unadmitted, UNADMITTED_IDLE_MIN);
+            }
+            if let Ok(Ok(socket)) =
+                timeout(SEARCH_INTERVAL, self.sockets.clone().acquire_owned()).await
+            {
+                break socket;
+            }
+        };
+        let state = Arc::new(ConnectionState::new());
+        let mut table = self.table.lock();
+        let id = table.next_id;
+        table.next_id += 1;
+        table.unadmitted.members.insert(id, state.clone());
+        self.open.increment(1);
+        Registration {
             id,
-            state: open,
+            state,
             connections: self.clone(),
-        })
+            _socket: socket,
+        }
     }
 
-    /// Closes the connection that has been idle longest. Returns whether there was an idle one.
-    fn evict_idle(&self, all: &mut HashMap<u64, Arc<ConnectionState>>) -> bool {
-        let last_read = |(id, open): (&u64, &Arc<ConnectionState>)| {
-            (open.last_read.load(Ordering::Relaxed), *id)
-        };
-        let Some((last_read, id)) = all.iter().map(last_read).min() else {
+    /// Closes a pool's longest idle connection. Returns whether there was one.
+    fn evict(&self, pool: &mut Pool, idle_min: Duration) -> bool {
+        let Some(state) = pool.remove_idle(idle_min) else {
             return false;
         };
-        let idle = Duration::from_micros(self.now().saturating_sub(last_read));
-        if idle < IDLE_THRESHOLD {
-            return false;
-        }
-        if let Some(open) = all.remove(&id) {
-            self.close(&open);
-        }
+        self.close(&state);
         true
     }
 
     /// Closes the connections whose certificate chain `accepts` rejects. Verifying each chain takes time, so
     /// call this only on a thread that may block.
-    pub(crate) fn close_unless(&self, accepts: impl Fn(&[CertificateDer<'_>]) -> bool) {
-        let all: Vec<_> = self.open.lock().values().cloned().collect();
+    pub(super) fn close_unless(&self, accepts: impl Fn(&[CertificateDer<'_>]) -> bool) {
+        let table = self.table.lock();
+        let all = table
+            .clients
+            .members
+            .values()
+            .chain(table.unadmitted.members.values());
+        let all: Vec<_> = all.cloned().collect();
+        drop(table);
         // Most callers have several connections.
         let mut verdicts = HashMap::new();
-        for open in &all {
-            let Some(chain) = open.chain.get() else {
+        for state in &all {
+            let Some(chain) = state.chain.get() else {
                 continue;
             };
             if !*verdicts.entry(chain).or_insert_with(|| accepts(chain)) {
-                self.close(open);
+                self.close(state);
             }
         }
     }
 
-    fn close(&self, open: &ConnectionState) {
-        open.is_closed.store(true, Ordering::Release);
-        open.reader.wake();
-        metrics::counter!("quorate_connections_closed_total", "port" => self.port).increment(1);
-    }
-
-    fn now(&self) -> u64 {
-        u64::try_from(self.origin.elapsed().as_micros()).unwrap_or(u64::MAX)
-    }
-
-    fn update_gauge(&self, count: usize) {
-        metrics::gauge!("quorate_connections", "port" => self.port).set(count as f64);
+    fn close(&self, state: &ConnectionState) {
+        state.is_closed.store(true, Ordering::Release);
+        state.task.wake();
+        self.closed.increment(1);
     }
 }
 
-impl TrackedStream {
-    /// The remote address.
-    pub(crate) fn address(&self) -> Option<SocketAddr> {
-        self.stream.peer_addr().ok()
+/// Counts a connection until it is dropped.
+#[derive(Debug)]
+pub(super) struct Registration {
+    id: u64,
+    pub(super) state: Arc<ConnectionState>,
+    connections: Arc<Connections>,
+    _socket: OwnedSemaphorePermit,
+}
+
+impl Registration {
+    /// Takes a client slot, unless the connection has one. Returns `false` if none is available.
+    pub(super) fn admit(&self) -> bool {
+        if self.state.is_client() {
+            return true;
+        }
+        let port = &self.connections;
+        let mut table = port.table.lock();
+        let is_full = table.clients.members.len() >= port.limits.clients;
+        if is_full && !port.evict(&mut table.clients, CLIENT_IDLE_MIN) {
+            port.refused.increment(1);
+            return false;
+        }
+        table.unadmitted.members.remove(&self.id);
+        table.clients.members.insert(self.id, self.state.clone());
+        self.state.is_client.store(true, Ordering::Relaxed);
+        true
     }
 
-    /// Records the client's verified certificate chain. Later calls have no effect.
-    pub(crate) fn set_certificate_chain(&self, chain: Vec<CertificateDer<'static>>) {
-        let _ = self.state.chain.set(chain);
+    /// Whether the connection occupies one of the reserved sockets.
+    pub(super) fn uses_reserve(&self) -> bool {
+        let port = &self.connections;
+        !self.state.is_client() && port.sockets.available_permits() < port.limits.reserved
+    }
+
+    /// Protects the connection from eviction until the result is dropped.
+    pub(super) fn start_request(&self) -> RequestGuard {
+        self.state.requests.fetch_add(1, Ordering::Relaxed);
+        RequestGuard(self.state.clone())
     }
 }
 
-impl Drop for TrackedStream {
+impl Drop for Registration {
     fn drop(&mut self) {
-        let mut all = self.connections.open.lock();
-        // An evicted connection has already been removed.
-        all.remove(&self.id);
-        self.connections.update_gauge(all.len());
+        let mut table = self.connections.table.lock();
+        table.clients.members.remove(&self.id);
+        table.unadmitted.members.remove(&self.id);
+        self.connections.open.decrement(1);
     }
 }
 
-impl AsyncRead for TrackedStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        self.state.reader.register(task.waker());
-        if self.state.is_closed.load(Ordering::Acquire) {
-            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
-        }
-        let read = Pin::new(&mut self.stream).poll_read(task, buffer);
-        if read.is_ready() {
-            self.state
-                .last_read
-                .store(self.connections.now(), Ordering::Relaxed);
-        }
-        read
+/// A request whose response is not complete.
+#[derive(Debug)]
+pub(super) struct RequestGuard(Arc<ConnectionState>);
+
+impl Drop for RequestGuard {
+    fn drop(&mut self) {
+        self.0.record_activity();
+        self.0.requests.fetch_sub(1, Ordering::Release);
     }
 }
 
-impl AsyncWrite for TrackedStream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(task, bytes)
+/// What the port knows about one connection.
+#[derive(Debug)]
+pub(super) struct ConnectionState {
+    opened_at: Instant,
+    /// When the connection was last served, in microseconds since `opened_at`.
+    active_micros: AtomicU64,
+    requests: AtomicUsize,
+    is_client: AtomicBool,
+    is_closed: AtomicBool,
+    task: AtomicWaker,
+    /// The client's verified certificate chain, with TLS.
+    pub(super) chain: OnceLock<Vec<CertificateDer<'static>>>,
+}
+
+impl ConnectionState {
+    fn new() -> ConnectionState {
+        ConnectionState {
+            opened_at: Instant::now(),
+            active_micros: AtomicU64::new(0),
+            requests: AtomicUsize::new(0),
+            is_client: AtomicBool::new(false),
+            is_closed: AtomicBool::new(false),
+            task: AtomicWaker::new(),
+            chain: OnceLock::new(),
+        }
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(task)
+    fn is_client(&self) -> bool {
+        self.is_client.load(Ordering::Relaxed)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(task)
+    /// Whether a request is in flight.
+    fn is_busy(&self) -> bool {
+        self.requests.load(Ordering::Acquire) > 0
     }
 
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
-        slices: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(task, slices)
+    /// Records that bytes were sent. The transport may still be sending a response after its request has ended.
+    pub(super) fn record_write(&self) {
+        if self.is_client() && !self.is_busy() {
+            self.record_activity();
+        }
     }
 
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+    fn record_activity(&self) {
+        let micros = u64::try_from(self.opened_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+        self.active_micros.store(micros, Ordering::Relaxed);
+    }
+
+    fn idle_time(&self, now: Instant) -> Option<Duration> {
+        let active = || Duration::from_micros(self.active_micros.load(Ordering::Relaxed));
+        (!self.is_busy()).then(|| (now - self.opened_at).saturating_sub(active()))
+    }
+
+    /// Fails if the port has closed the connection. Otherwise `task` is woken when it does.
+    pub(super) fn check_open(&self, task: &Waker) -> io::Result<()> {
+        self.task.register(task);
+        if self.is_closed.load(Ordering::Acquire) {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
-
     use super::*;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpListener;
 
-    /// Opens a connection, and returns its client and server ends.
-    async fn pair(
-        listener: &TcpListener,
-        connections: &Arc<Connections>,
-    ) -> (TcpStream, Option<TrackedStream>) {
-        let address = listener.local_addr().unwrap();
-        let (client, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
-        (client.unwrap(), connections.track(accepted.unwrap().0))
+    const LIMITS: ConnectionLimits = ConnectionLimits {
+        clients: 2,
+        reserved: 1,
+    };
+
+    fn is_open(connection: &Registration) -> bool {
+        connection.state.check_open(Waker::noop()).is_ok()
     }
 
-    #[tokio::test]
-    async fn only_idle_connections_are_evicted() {
-        let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-        let connections = Connections::new("test", 2);
-        let (_idle_client, idle) = pair(&listener, &connections).await;
-        let mut idle = idle.unwrap();
-        let waiting = tokio::spawn(async move { idle.read_u8().await });
-        let (mut busy_client, busy) = pair(&listener, &connections).await;
-        let mut busy = busy.unwrap();
-        assert!(pair(&listener, &connections).await.1.is_none());
-        tokio::time::sleep(IDLE_THRESHOLD).await;
-        busy_client.write_u8(7).await.unwrap();
-        assert_eq!(busy.read_u8().await.unwrap(), 7);
-        let (_new_client, new) = pair(&listener, &connections).await;
-        assert!(new.is_some());
-        let ended = waiting.await.unwrap().unwrap_err();
-        assert_eq!(ended.kind(), io::ErrorKind::ConnectionAborted);
-        assert!(pair(&listener, &connections).await.1.is_none());
-        drop(busy);
-        assert!(pair(&listener, &connections).await.1.is_some());
+    #[tokio::test(start_paused = true)]
+    async fn only_idle_clients_are_evicted() {
+        let port = Connections::new("test", LIMITS);
+        let (watching, idle) = (port.register().await, port.register().await);
+        assert!(watching.admit() && idle.admit());
+        let _watch = watching.start_request();
+        let new = port.register().await;
+        assert!(new.uses_reserve() && !new.admit());
+        tokio::time::sleep(CLIENT_IDLE_MIN).await;
+        assert!(new.admit());
+        assert!(is_open(&watching) && !is_open(&idle));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_connection_gives_up_its_socket() {
+        let port = Connections::new("test", LIMITS);
+        let (client, peer) = (port.register().await, port.register().await);
+        assert!(client.admit());
+        let _exchange = peer.start_request();
+        let silent = port.register().await;
+        assert!(
+            timeout(UNADMITTED_IDLE_MIN / 2, port.register())
+                .await
+                .is_err()
+        );
+        assert!(is_open(&silent));
+        // The socket counts until it is really closed.
+        assert!(timeout(CLIENT_IDLE_MIN, port.register()).await.is_err());
+        assert!(is_open(&client) && is_open(&peer) && !is_open(&silent));
+        drop(silent);
+        assert!(port.register().await.admit());
     }
 }

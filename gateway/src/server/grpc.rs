@@ -14,13 +14,15 @@ use quorate_types::limits::MESSAGE_MAX_BYTES;
 use thiserror::Error;
 use tonic::{Code, Status};
 
+use crate::access::middleware::PEER_SERVICE;
 use crate::access::service::AccessService;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::handler::{Handler, Services};
-use crate::server::http::{HttpVersions, serve_handler};
+use crate::server::http::serve_port;
 use crate::server::kv::KvService;
 use crate::server::lease::LeaseService;
+use crate::server::port::{HEALTH_CHECK_PATH, HttpVersions, PortService};
 use crate::server::secure::Listener;
 use crate::watch::WatchService;
 
@@ -63,7 +65,9 @@ pub fn serve_grpc(
     stopped: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, ()> {
     let handler = handler.map_response(add_size_error_details);
-    serve_handler("grpc", handler, HttpVersions::Http2, listener, stopped)
+    let is_exempt = |path: &str| path == HEALTH_CHECK_PATH || path.starts_with(PEER_SERVICE);
+    let service = PortService::grpc("grpc", HttpVersions::Http2, handler, is_exempt);
+    serve_port(service, listener, stopped)
 }
 
 /// Adds error details to the codec's rejection of an oversized message. The gateway's own errors already have

@@ -1,196 +1,141 @@
-//! Serves a port's connections over HTTP/2, with all transport limits set.
-//!
-//! The services are tonic's, but they run directly on hyper. tonic's own server copies its layers and wraps both
-//! bodies several times for each call, which is a measurable part of a small call's CPU time.
+//! Accepts a port's connections, and passes each to `http1` or `http2`.
 
-use std::convert::Infallible;
-use std::future::poll_fn;
-use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::http::Request;
+use axum::BoxError;
 use futures::future::BoxFuture;
-use futures::{FutureExt, StreamExt};
-use hyper::body::Incoming;
-use hyper::rt::Executor;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::conn::auto::Builder;
-use quorate_tls::CoalescingStream;
+use quorate_tls::{Acceptor, Replay};
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tonic::{Status, TimeoutExpired};
 
-use crate::request::deadline::{TIMEOUT_HEADER, parse_header};
-use crate::request::handler::{Handler, ResponseFuture};
-use crate::server::secure::{Connection, Listener};
+use crate::server::connections::{Connections, Registration};
+use crate::server::port::{HttpVersions, PortService, Session};
+use crate::server::secure::{Connection, Listener, enforce_certificate_changes};
+use crate::server::socket::{ReadQuota, Socket};
+use crate::server::{http1, http2};
 
-/// Maximum number of open connections on a port.
-pub const CONNECTIONS_MAX: usize = 4096;
-/// Maximum number of concurrent calls on one connection.
-const CONNECTION_STREAMS_MAX: u32 = 4096;
-/// The HTTP/2 flow control window of one stream.
-const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-/// The HTTP/2 flow control window of one connection.
-const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// Maximum size of one request's headers.
-const HEADERS_MAX_BYTES: u32 = 16 << 10;
-/// Interval between HTTP/2 keepalive pings to an idle client.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
-/// Maximum time to wait for the response to a ping before the client's streams are closed.
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Pause after a failed accept, for example when the system has no file descriptors left.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
+/// The first bytes of an HTTP/2 connection.
+const HTTP2_PREFIX: &[u8] = b"PRI ";
 
-/// The HTTP versions that a port accepts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HttpVersions {
-    /// Only HTTP/2, which gRPC requires.
-    Http2,
-    /// HTTP/1.1 as well.
-    Http1And2,
-}
-
-/// Serves a handler on a listener until `stopped`, then waits for the calls in flight. `port` is the label in
-/// metrics.
-pub fn serve_handler(
-    port: &'static str,
-    handler: Handler,
-    versions: HttpVersions,
+/// Serves a port until `stopped`, then waits for the requests in flight.
+pub fn serve_port(
+    service: PortService,
     listener: Listener,
     stopped: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, ()> {
     // Boxed here, so that the server is compiled with this crate's optimization level.
-    Box::pin(accept_connections(
-        port, handler, versions, listener, stopped,
-    ))
+    Box::pin(async move {
+        // Each connection holds a receiver until it has closed.
+        let stopping = watch::Sender::new(());
+        tokio::select! {
+            biased;
+            () = stopped => {}
+            () = accept_connections(Arc::new(service), listener, &stopping) => {}
+        }
+        stopping.send_replace(());
+        stopping.closed().await;
+    })
 }
 
 async fn accept_connections(
-    port: &'static str,
-    handler: Handler,
-    versions: HttpVersions,
+    service: Arc<PortService>,
     listener: Listener,
-    stopped: BoxFuture<'static, ()>,
+    stopping: &watch::Sender<()>,
 ) {
-    let builder = connection_builder(versions);
-    // Each connection holds a receiver until it has closed.
-    let stopping = watch::Sender::new(());
-    let connections = listener.connections(port, CONNECTIONS_MAX);
-    let accept = connections.take_until(stopped).for_each(|accepted| {
-        match accepted {
-            Ok(connection) => {
-                let (builder, handler) = (builder.clone(), handler.clone());
-                let stopping = stopping.subscribe();
-                tokio::spawn(serve_connection(builder, connection, handler, stopping));
+    let port = service.name;
+    let connections = Connections::new(port, listener.limits);
+    if let Some(tls) = &listener.tls {
+        tokio::spawn(enforce_certificate_changes(
+            tls.clone(),
+            connections.clone(),
+        ));
+    }
+    loop {
+        let (tcp, address) = match listener.tcp.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::debug!(port, %error, "failed to accept a connection");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+                continue;
             }
-            Err(error) => tracing::debug!(port, %error, "failed to accept a connection"),
-        }
-        std::future::ready(())
-    });
-    accept.await;
-    stopping.send_replace(());
-    stopping.closed().await;
-}
-
-/// Spawns the task of each call. Tokio copies a future several times, so a box is cheaper.
-#[derive(Clone, Copy, Debug)]
-struct BoxingExecutor;
-
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for BoxingExecutor {
-    fn execute(&self, call: F) {
-        tokio::spawn(Box::pin(call));
+        };
+        let registration = connections.register().await;
+        let (service, tls, stopping) =
+            (service.clone(), listener.tls.clone(), stopping.subscribe());
+        tokio::spawn(async move {
+            if let Err(error) = serve_connection(tcp, registration, tls, service, stopping).await {
+                tracing::debug!(port, %address, %error, "failed to serve a connection");
+            }
+        });
     }
 }
 
-fn connection_builder(versions: HttpVersions) -> Builder<BoxingExecutor> {
-    let mut builder = Builder::new(BoxingExecutor);
-    // The timer enables hyper's timeout for reading a request's headers.
-    builder.http1().timer(TokioTimer::new());
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .auto_date_header(false)
-        .max_concurrent_streams(CONNECTION_STREAMS_MAX)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_header_list_size(HEADERS_MAX_BYTES)
-        // As in tonic. The count never decreases, so a limit would eventually close a healthy connection.
-        .max_local_error_reset_streams(None)
-        .keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT);
-    match versions {
-        HttpVersions::Http2 => builder.http2_only(),
-        HttpVersions::Http1And2 => builder,
-    }
-}
-
-/// Serves one connection. Once `stopping` changes, it accepts no further calls.
+/// Serves one connection. Once `stopping` changes, it accepts no further requests.
 async fn serve_connection(
-    builder: Builder<BoxingExecutor>,
-    connection: Connection,
-    handler: Handler,
+    tcp: TcpStream,
+    registration: Registration,
+    tls: Option<Acceptor>,
+    service: Arc<PortService>,
     mut stopping: watch::Receiver<()>,
-) {
-    let caller = connection.caller();
-    let service = service_fn(move |mut request: Request<Incoming>| {
-        request.extensions_mut().insert(caller.clone());
-        run_with_timeout(&handler, request.map(Body::new)).map(Ok::<_, Infallible>)
-    });
-    let mut stream = CoalescingStream::for_server(connection);
-    let driver = stream.driver();
-    let mut served = pin!(builder.serve_connection(TokioIo::new(stream), service));
-    let result = tokio::select! {
-        biased;
-        result = poll_fn(|cx| driver.poll(served.as_mut(), cx)) => result,
-        _ = stopping.changed() => {
-            served.as_mut().graceful_shutdown();
-            poll_fn(|cx| driver.poll(served.as_mut(), cx)).await
+) -> Result<(), BoxError> {
+    tcp.set_nodelay(true)?;
+    let quota = Arc::new(ReadQuota::unlimited());
+    let socket = Socket {
+        tcp,
+        state: registration.state.clone(),
+        quota: quota.clone(),
+    };
+    let mut prefix = Vec::new();
+    let open = async {
+        let established = Connection::establish(socket, tls.as_ref()).await;
+        let (mut connection, caller) = established.inspect_err(|_| {
+            metrics::counter!("quorate_tls_refused_total", "port" => service.name).increment(1);
+        })?;
+        if service.versions == HttpVersions::Http1And2 {
+            prefix.resize(HTTP2_PREFIX.len(), 0_u8);
+            connection.read_exact(&mut prefix).await?;
         }
+        Ok::<_, BoxError>((connection, caller))
     };
-    if let Err(error) = result {
-        tracing::debug!(%error, "failed to serve a connection");
+    let (connection, caller) = tokio::select! {
+        biased;
+        opened = open => opened?,
+        _ = stopping.changed() => return Ok(()),
+    };
+    let is_http2 = service.versions == HttpVersions::Http2 || prefix == HTTP2_PREFIX;
+    let stream = Replay::new(prefix, connection);
+    let session = Session {
+        service,
+        registration,
+        quota,
+        caller,
+    };
+    if is_http2 {
+        Ok(Box::pin(http2::serve(stream, &session, stopping)).await?)
+    } else {
+        Box::pin(http1::serve(stream, &session, stopping)).await
     }
-}
-
-/// Cancels a call that has not started its response within the client's `grpc-timeout`. The services reject a
-/// malformed header.
-fn run_with_timeout(handler: &Handler, request: Request<Body>) -> ResponseFuture {
-    let header = request.headers().get(TIMEOUT_HEADER);
-    let timeout = header.and_then(|value| parse_header(value.to_str().ok()?));
-    let response = handler.run(request);
-    let Some(timeout) = timeout else {
-        return response;
-    };
-    let expired = |_| Status::cancelled(TimeoutExpired(()).to_string()).into_http();
-    Box::pin(tokio::time::timeout(timeout, response).map(move |it| it.unwrap_or_else(expired)))
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use std::sync::Arc;
-
     use axum::response::IntoResponse;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::{TcpListener, TcpStream};
+    use futures::FutureExt;
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
     use tokio::sync::{Barrier, oneshot};
-    use tokio::time::{Instant, timeout};
-    use tonic::Code;
+    use tokio::time::timeout;
 
     use super::*;
+    use crate::request::handler::Handler;
 
     const DEADLINE: Duration = Duration::from_secs(30);
-
-    #[tokio::test(start_paused = true)]
-    async fn a_call_is_cancelled_at_its_timeout() {
-        let stuck = Handler::new(|_| Box::pin(std::future::pending()));
-        let request = Request::post("/").header(TIMEOUT_HEADER, "250m");
-        let started = Instant::now();
-        let response = run_with_timeout(&stuck, request.body(Body::empty()).unwrap()).await;
-        assert_eq!(started.elapsed(), Duration::from_millis(250));
-        let status = Status::from_header_map(response.headers()).unwrap();
-        assert_eq!(status.code(), Code::Cancelled);
-    }
 
     #[tokio::test]
     async fn stopping_waits_for_calls_in_flight_and_closes_idle_connections() {
@@ -208,8 +153,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel::<()>();
-        let (versions, stopped) = (HttpVersions::Http1And2, stopped.map(drop).boxed());
-        let server = serve_handler("test", handler, versions, listener.into(), stopped);
+        let service = PortService::grpc("test", HttpVersions::Http1And2, handler, |_| false);
+        let server = serve_port(service, listener.into(), stopped.map(drop).boxed());
         let server = tokio::spawn(server);
         let test = async {
             let mut idle = TcpStream::connect(address).await.unwrap();

@@ -5,10 +5,15 @@
 pub(crate) mod connections;
 pub mod grpc;
 pub mod http;
+mod http1;
+mod http2;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod peer;
 pub(crate) mod pipeline;
+pub mod port;
+mod request_body;
 pub mod secure;
+mod socket;
 pub(crate) mod unary;
 pub mod unsent;

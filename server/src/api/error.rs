@@ -7,6 +7,7 @@ use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use quorate_gateway::GatewayError;
+use quorate_gateway::server::port::PORT_FULL_MESSAGE;
 use quorate_types::{Effect, Reason};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
@@ -38,6 +39,23 @@ impl ApiError {
     /// An invalid parameter, header or body.
     pub(super) fn invalid(field: &'static str, problem: impl ToString) -> Self {
         GatewayError::field(field, problem.to_string()).into()
+    }
+
+    /// The error for a client beyond the port's connection limit.
+    pub(super) fn port_full() -> Self {
+        Self {
+            retry_after_seconds: Some(1),
+            ..Self::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                Reason::Overloaded,
+                PORT_FULL_MESSAGE,
+            )
+        }
+    }
+
+    /// Whether the same request may succeed later.
+    pub(super) fn is_transient(&self) -> bool {
+        self.status.is_server_error() || self.status == StatusCode::TOO_MANY_REQUESTS
     }
 
     pub(super) fn with_status(self, status: StatusCode) -> Self {

@@ -12,9 +12,10 @@ mod response;
 mod watch;
 
 use axum::Router;
+use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
 use axum::middleware::map_response;
-use axum::response::IntoResponse;
+use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use quorate_gateway::Gateway;
 use quorate_gateway::access::rules::Rule;
@@ -59,6 +60,11 @@ pub(crate) fn router(gateway: Gateway) -> Router {
     routes.layer(map_response(move |response| {
         std::future::ready(count(response))
     }))
+}
+
+/// The response to a client beyond the port's connection limit.
+pub(crate) fn port_full(request: &HeaderMap) -> Response {
+    watch::failure_response(request, ApiError::port_full())
 }
 
 async fn describe() -> impl IntoResponse {

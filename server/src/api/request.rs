@@ -210,6 +210,13 @@ impl ApiRequest {
             );
             return Err(error.with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
         }
+        // RFC 9110, section 14.5: the part would be taken for the whole.
+        if self.parts.headers.contains_key("content-range") {
+            return Err(ApiError::invalid(
+                "content-range",
+                "not supported; send the whole value",
+            ));
+        }
         let too_large = || {
             let message = format!("the body exceeds the limit of {max_bytes} bytes");
             ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, Reason::ValueTooLong, message)

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 
 use axum::body::Body;
 use axum::http::HeaderMap;
-use axum::http::header::AUTHORIZATION;
+use axum::http::header::{ACCEPT, AUTHORIZATION};
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
 use prost::Message;
@@ -26,12 +26,44 @@ use super::request::{ApiRequest, encode_token, invalid_token};
 use super::response::{key_json, remove_value};
 use crate::grpc::guarded_services;
 
+const EVENT_STREAM: &str = "text/event-stream";
 const RESUME_HEADER: &str = "last-event-id";
 /// Maximum size of an event ID before Base64 encoding. Proxies limit a header to about 8 KiB.
 const EVENT_ID_MAX_BYTES: usize = 4 << 10;
 
 /// Streams the changes of a key or prefix.
-pub(super) async fn watch(request: ApiRequest) -> Result<Response, ApiError> {
+pub(super) async fn watch(request: ApiRequest) -> Response {
+    let opened = open(&request).await;
+    opened.unwrap_or_else(|error| failure_response(&request.parts.headers, error))
+}
+
+/// The response to a request that has failed. `EventSource` reconnects when a stream ends, but never after an
+/// error status, so it gets a transient error as an event.
+pub(super) fn failure_response(request: &HeaderMap, error: ApiError) -> Response {
+    let mut accepted = request.get_all(ACCEPT).iter().flat_map(|it| it.to_str());
+    if !error.is_transient() || !accepted.any(|types| types.contains(EVENT_STREAM)) {
+        return error.into_response();
+    }
+    // Some clients forget their position after an event without an ID on a new connection.
+    let id = request.get(RESUME_HEADER).and_then(|id| id.to_str().ok());
+    let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
+    event_stream(Body::from(id + &failure_event(&error)))
+}
+
+fn failure_event(error: &ApiError) -> String {
+    format!("event: failure\ndata: {}\n\n", error.to_json())
+}
+
+fn event_stream(events: Body) -> Response {
+    let headers = [
+        ("content-type", EVENT_STREAM),
+        ("cache-control", "no-store"),
+        ("x-accel-buffering", "no"),
+    ];
+    (headers, events).into_response()
+}
+
+async fn open(request: &ApiRequest) -> Result<Response, ApiError> {
     request.allow_parameters(&[
         "keyspace",
         "timeout",
@@ -84,17 +116,10 @@ pub(super) async fn watch(request: ApiRequest) -> Result<Response, ApiError> {
         .map(move |message| {
             Ok::<_, Infallible>(match message {
                 Ok(message) => encoder.encode(message),
-                Err(status) => format!(
-                    "event: failure\ndata: {}\n\n",
-                    ApiError::from(status).to_json()
-                ),
+                Err(status) => failure_event(&status.into()),
             })
         });
-    let headers = [
-        ("content-type", "text/event-stream"),
-        ("x-accel-buffering", "no"),
-    ];
-    Ok((headers, Body::from_stream(events)).into_response())
+    Ok(event_stream(Body::from_stream(events)))
 }
 
 /// Formats the messages of one watch, and tracks its position in each range.

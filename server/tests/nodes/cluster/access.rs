@@ -15,6 +15,7 @@ use quorate_proto::v1::change_access_request::{AddUser, Change, RoleGrant, SetPa
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::lease_client::LeaseClient;
 use quorate_proto::v1::watch_client::WatchClient;
+use quorate_server::allowlist::Allowlist;
 use quorate_server::{grpc_handler, serve_http};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -87,7 +88,13 @@ impl AuthCluster {
             progress_interval: TIMEOUT,
         };
         tokio::spawn(serve_etcd(gateway.clone(), options, etcd.0.into(), never()));
-        tokio::spawn(serve_http(gateway.clone(), metrics, http.0.into(), never()));
+        tokio::spawn(serve_http(
+            gateway.clone(),
+            metrics,
+            Allowlist::default(),
+            http.0.into(),
+            never(),
+        ));
         eventually("the cluster version supports users", || {
             world.nodes[0].catalog().cluster_version() >= ACCESS_VERSION
         })

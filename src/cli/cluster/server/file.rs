@@ -1,11 +1,13 @@
 //! A node's TOML configuration file.
 
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::time::Duration;
 
 use quorate_documents::into_text;
 use quorate_gateway::AuditPolicy;
 use quorate_server::address::HostPort;
+use quorate_server::allowlist::{AllowedHost, AllowedOrigin};
 use quorate_server::server::PeerOptions;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
@@ -27,6 +29,11 @@ pub(super) struct ServerFile {
     pub(super) listen: Option<HostPort>,
     pub(super) advertise: Option<HostPort>,
     pub(super) http_listen: Option<HostPort>,
+    #[serde(default, deserialize_with = "list")]
+    pub(super) http_allowed_hosts: Vec<AllowedHost>,
+    #[serde(default, deserialize_with = "list")]
+    pub(super) http_allowed_origins: Vec<AllowedOrigin>,
+    pub(super) metrics_listen: Option<HostPort>,
     pub(super) etcd_listen: Option<HostPort>,
     pub(super) etcd_keyspace: Option<String>,
     #[serde(default, deserialize_with = "progress_interval")]
@@ -82,6 +89,15 @@ impl From<PeerEntry> for PeerOptions {
             weight: entry.weight.unwrap_or(1),
         }
     }
+}
+
+/// Parses an array of strings with the same rules as the flag's values.
+fn list<'de, D: Deserializer<'de>, T: FromStr<Err = String>>(array: D) -> Result<Vec<T>, D::Error> {
+    let items = Vec::<String>::deserialize(array)?;
+    items
+        .iter()
+        .map(|item| item.parse().map_err(D::Error::custom))
+        .collect()
 }
 
 /// Parses a region name with the same rules as the flag.

@@ -14,6 +14,7 @@ use clap::Args;
 use quorate_etcd::{ETCD_KEYSPACE_DEFAULT, PROGRESS_INTERVAL_DEFAULT, PROGRESS_INTERVAL_MIN};
 use quorate_gateway::{AuditPolicy, JwtOptions};
 use quorate_server::address::HostPort;
+use quorate_server::allowlist::{AllowedHost, AllowedOrigin, Allowlist};
 use quorate_server::jwt_keys::{self, JwtSource};
 use quorate_server::server::{PeerOptions, ServerOptions};
 use quorate_types::{chain, format_duration, parse_duration};
@@ -26,6 +27,8 @@ use crate::cli::error::CliError;
 
 /// Default zone of a node.
 pub const ZONE_DEFAULT: &str = "default";
+/// The zone that the platform reports. Kubernetes leaves it empty if it does not know the zone.
+const ZONE_VARIABLE: &str = "QUORATE_ZONE";
 /// Default cluster name.
 pub const CLUSTER_DEFAULT: &str = "quorate";
 const LISTEN_DEFAULT: &str = "127.0.0.1:7450";
@@ -69,9 +72,19 @@ pub struct ServerArgs {
     /// gRPC address to advertise to peers and clients [default: same as --listen]
     #[arg(long, value_name = "HOST:PORT", env = "QUORATE_ADVERTISE")]
     pub advertise: Option<HostPort>,
-    /// Address to listen on for HTTP metrics and health checks [default: the gRPC port plus one]
+    /// Address to listen on for the HTTP API, which reads and writes all keys, and for the console, metrics and
+    /// health checks [default: the gRPC port plus one]
     #[arg(long, value_name = "HOST:PORT")]
     pub http_listen: Option<HostPort>,
+    /// Other host names of the HTTP port, such as a proxy's; needed only without TLS and access control
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    pub http_allowed_hosts: Vec<AllowedHost>,
+    /// Web sites whose pages may evaluate flags and read keys, such as `https://app.example`
+    #[arg(long, value_name = "ORIGIN,...", value_delimiter = ',')]
+    pub http_allowed_origins: Vec<AllowedOrigin>,
+    /// Address to listen on for metrics and health checks only, without TLS or authentication [default: none]
+    #[arg(long, value_name = "HOST:PORT")]
+    pub metrics_listen: Option<HostPort>,
     /// Address to listen on for etcd clients, which are served one keyspace [default: none]
     #[arg(long, value_name = "HOST:PORT")]
     pub etcd_listen: Option<HostPort>,
@@ -109,7 +122,7 @@ pub struct ServerArgs {
     /// Rate limit for snapshots, repair and hinted handoff to other regions [default: 16 MiB]
     #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     pub region_bytes_per_second: Option<u64>,
-    /// Failure domain of this node [default: the zone in --locality, or "default"]
+    /// Failure domain of this node [default: the zone in --locality, or QUORATE_ZONE, or "default"]
     #[arg(long, value_name = "ZONE")]
     pub zone: Option<String>,
     /// This node's share of the ring, relative to other nodes [default: 1]
@@ -299,6 +312,11 @@ impl ServerArgs {
                 Some(address) => address,
                 None => next_port(&listen)?,
             },
+            http_allowlist: Allowlist {
+                hosts: flag_or_file(self.http_allowed_hosts, file.http_allowed_hosts),
+                origins: flag_or_file(self.http_allowed_origins, file.http_allowed_origins),
+            },
+            metrics_listen: self.metrics_listen.or(file.metrics_listen),
             advertise: self.advertise.or(file.advertise),
             listen,
             etcd_listen: self.etcd_listen.or(file.etcd_listen),
@@ -329,6 +347,11 @@ impl ServerArgs {
                 .or(locality.zone)
                 .or(file.zone)
                 .or(file_locality.zone)
+                .or_else(|| {
+                    std::env::var(ZONE_VARIABLE)
+                        .ok()
+                        .filter(|zone| !zone.is_empty())
+                })
                 .unwrap_or_else(|| ZONE_DEFAULT.to_owned()),
             weight: self.weight.or(file.weight).unwrap_or(1),
             cluster: self
@@ -379,6 +402,10 @@ impl ServerArgs {
         check(&options)?;
         Ok(options)
     }
+}
+
+fn flag_or_file<T>(flag: Vec<T>, file: Vec<T>) -> Vec<T> {
+    if flag.is_empty() { file } else { flag }
 }
 
 fn jwt_source(

@@ -1,0 +1,133 @@
+//! More clients than a node has file descriptors: it keeps serving probes, peers and the clients that it has.
+
+use std::net::SocketAddr;
+
+use quorate_proto::v1::WatchRequest;
+use quorate_proto::v1::watch_client::WatchClient;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tonic::Code;
+use tonic::transport::Endpoint;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
+
+use super::{expect, fetch, send};
+use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
+
+const SOFT_LIMIT: usize = 64;
+const HARD_LIMIT: usize = 256;
+/// The clients of each port at that hard limit.
+const CLIENTS: usize = 64;
+
+/// Starts a cluster whose first node has few file descriptors.
+async fn small_cluster(nodes: u64) -> Cluster {
+    let mut cluster = Cluster::start(nodes).await;
+    cluster.node(1).kill();
+    cluster
+        .node(1)
+        .start_with_file_limits(SOFT_LIMIT, HARD_LIMIT);
+    cluster.ready().await;
+    cluster
+}
+
+async fn read_until(stream: &mut TcpStream, text: &str) {
+    let mut bytes = Vec::new();
+    while !String::from_utf8_lossy(&bytes).contains(text) {
+        let read = timeout(READY_TIMEOUT, stream.read_buf(&mut bytes)).await;
+        assert!(
+            matches!(read, Ok(Ok(1..))),
+            "{read:?} after {}",
+            bytes.escape_ascii()
+        );
+    }
+}
+
+/// Opens connections that never complete a request.
+async fn silent_clients(address: SocketAddr, count: usize) -> Vec<TcpStream> {
+    let mut streams = Vec::new();
+    for _ in 0..count {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        // The node may have closed the connection.
+        let _ = stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
+        streams.push(stream);
+    }
+    streams
+}
+
+#[tokio::test]
+async fn full_http_port_keeps_its_watches_and_serves_probes() {
+    let mut cluster = small_cluster(1).await;
+    let http = cluster.node(1).http;
+    let mut watches = Vec::new();
+    for _ in 0..CLIENTS {
+        let mut watch = send(http, "GET /v1/watch?key=k", &[]).await;
+        read_until(&mut watch, "event: progress").await;
+        watches.push(watch);
+    }
+    let _http = silent_clients(http, CLIENTS).await;
+    let _grpc = silent_clients(cluster.node(1).listen, HARD_LIMIT).await;
+    for line in ["GET /healthz", "GET /readyz", "GET /metrics"] {
+        expect(200, http, line, &[]).await;
+    }
+    let refused = expect(503, http, "PUT /v1/kv/k", &[]).await;
+    assert!(
+        refused.contains("retry-after: 1") && refused.contains("OVERLOADED"),
+        "{refused}"
+    );
+    let refused = expect(200, http, "GET /v1/watch", &["Accept: text/event-stream"]).await;
+    assert!(refused.contains("event: failure"), "{refused}");
+
+    // These writes need new WAL segments.
+    let client = cluster.client();
+    for _ in 0..16 {
+        client.put("large", vec![7; 1 << 20]).await.unwrap();
+    }
+    client.put("k", "changed").await.unwrap();
+    for watch in &mut watches {
+        read_until(watch, "changed").await;
+    }
+    watches.pop();
+    wait_until("a free slot", READY_TIMEOUT, async || {
+        fetch(http, "GET /v1/kv/k", &[]).await.ends_with("changed")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn full_grpc_port_admits_peers_and_probes() {
+    let mut cluster = small_cluster(3).await;
+    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.node(1).listen)).unwrap();
+    let watch = async || {
+        let request = WatchRequest {
+            keyspace: "default".to_owned(),
+            ..WatchRequest::default()
+        };
+        WatchClient::new(endpoint.connect_lazy())
+            .watch(request)
+            .await
+    };
+    let mut watches = Vec::new();
+    wait_until("a full port", READY_TIMEOUT, async || {
+        watches.extend(watch().await);
+        watches.len() == CLIENTS
+    })
+    .await;
+    assert_eq!(watch().await.unwrap_err().code(), Code::Unavailable);
+    let mut health = HealthClient::new(endpoint.connect_lazy());
+    health.check(HealthCheckRequest::default()).await.unwrap();
+    // The client library moves to another node.
+    cluster.expect_line(0, "put k v").await;
+
+    // Afterwards, a majority needs the new connections of node 2.
+    cluster.node(2).terminate().await;
+    cluster.node(2).start();
+    cluster.node(3).kill();
+    let http = cluster.node(1).http;
+    wait_until("a write", READY_TIMEOUT, async || {
+        fetch(http, "PUT /v1/kv/k", &[])
+            .await
+            .starts_with("HTTP/1.1 204")
+    })
+    .await;
+}
