@@ -83,6 +83,35 @@ const PANELS: &[Panel] = &[
         &[("{{instance}}, {{kind}}", "quorate_alarms > 0")],
     ),
     panel(
+        "Ranges at risk",
+        "short",
+        &[
+            ("unavailable", "max(quorate_ranges_unavailable)"),
+            ("under-replicated", "max(quorate_ranges_under_replicated)"),
+        ],
+    ),
+    panel(
+        "Leader changes",
+        "short",
+        &[(
+            "{{instance}}",
+            "increase(quorate_leader_changes_total[$__rate_interval])",
+        )],
+    ),
+    panel(
+        "Free disk space",
+        "bytes",
+        &[("{{instance}}", "quorate_disk_free_bytes")],
+    ),
+    panel(
+        "Connections in use",
+        "percentunit",
+        &[(
+            "{{instance}}, {{port}}",
+            "quorate_connections / quorate_connections_max",
+        )],
+    ),
+    panel(
         "Peer suspicion level (phi)",
         "short",
         &[("node {{peer}}", "max by (peer) (quorate_peer_phi)")],

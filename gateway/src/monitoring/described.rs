@@ -89,6 +89,11 @@ pub(super) const METRICS: &[(Kind, &str, &str)] = &[
         "Idle connections closed to admit new ones, by port.",
     ),
     (
+        Gauge,
+        "quorate_connections_max",
+        "Limit of client connections, by port.",
+    ),
+    (
         Counter,
         "quorate_connections_refused_total",
         "Connections refused at the connection limit, by port.",
@@ -107,6 +112,11 @@ pub(super) const METRICS: &[(Kind, &str, &str)] = &[
         Gauge,
         "quorate_engine_memory_bytes",
         "Bytes of unflushed writes in memtables.",
+    ),
+    (
+        Gauge,
+        "quorate_engine_memory_max_bytes",
+        "Limit of unflushed writes in memtables, in bytes.",
     ),
     (
         Counter,
@@ -182,6 +192,16 @@ pub(super) const METRICS: &[(Kind, &str, &str)] = &[
         Counter,
         "quorate_snapshots_from_nearby_total",
         "Snapshots that this leader delegated to a follower in the receiver's region.",
+    ),
+    (
+        Counter,
+        "quorate_leader_changes_total",
+        "Leader changes that this node's replicas have seen.",
+    ),
+    (
+        Gauge,
+        "quorate_raft_groups",
+        "Raft groups with a replica on this node.",
     ),
     (
         Gauge,

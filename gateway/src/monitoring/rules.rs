@@ -1,4 +1,8 @@
 //! Prometheus alerting rules, each with a summary and a suggested action.
+//!
+//! The labels `job` and `namespace` identify a cluster. Their values are the operator's choice, so a node is
+//! recognized by a metric that every scrape has. Each alert needs a case in
+//! `tests/cluster/monitoring/incidents.txt`.
 
 use std::fmt::Write;
 
@@ -22,6 +26,73 @@ struct Alert {
 
 const ALERTS: &[Alert] = &[
     Alert {
+        name: "QuorateClusterDown",
+        expr: "(count by (job, namespace) (last_over_time(quorate_catalog_age_seconds[1d])) \
+               unless count by (job, namespace) (quorate_catalog_age_seconds)) \
+               or on () absent(quorate_catalog_age_seconds)",
+        for_duration: "1m",
+        severity: Severity::Critical,
+        summary: "no node of the cluster reports metrics",
+        action: "Start the nodes. If they are running, check Prometheus's targets and credentials.",
+    },
+    Alert {
+        name: "QuorateNodeDown",
+        expr: "up == 0 and on (job, instance) last_over_time(quorate_catalog_age_seconds[1d])",
+        for_duration: "5m",
+        severity: Severity::Warning,
+        summary: "{{ $labels.instance }} reports no metrics",
+        action: "Check the node and its certificate. If it has left the cluster, remove its target.",
+    },
+    Alert {
+        name: "QuorateRangesUnavailable",
+        expr: "max by (job, namespace) (quorate_ranges_unavailable) > 0",
+        for_duration: "1m",
+        severity: Severity::Critical,
+        summary: "{{ $value }} ranges have no majority, as seen from at least one node",
+        action: "Run `quorate status` at each node. Start the missing nodes, or repair the network.",
+    },
+    Alert {
+        name: "QuorateRangesUnderReplicated",
+        expr: "max by (job, namespace) (quorate_ranges_under_replicated) > 0",
+        for_duration: "15m",
+        severity: Severity::Warning,
+        summary: "{{ $value }} ranges have too few live replicas",
+        action: "Run `quorate advise`. Start the missing nodes, or add nodes to rebuild the replicas on.",
+    },
+    Alert {
+        name: "QuorateLeaderChanges",
+        expr: "increase(quorate_leader_changes_total[15m]) >= 4 * (quorate_raft_groups > 0)",
+        for_duration: "5m",
+        severity: Severity::Warning,
+        summary: "the ranges on {{ $labels.instance }} have changed leaders 4 times each within 15 minutes",
+        action: "Check for restarts, slow disks, CPU starvation and packet loss.",
+    },
+    Alert {
+        name: "QuorateDiskSpaceLow",
+        expr: "quorate_disk_free_bytes < 0.15 * quorate_disk_total_bytes \
+               or quorate_disk_free_bytes < 2 * quorate_disk_reserve_bytes",
+        for_duration: "5m",
+        severity: Severity::Warning,
+        summary: "{{ $labels.instance }} has only {{ $value | humanize1024 }}B of free disk space",
+        action: "Delete data or enlarge the disk. Below the reserve, writes that add data are refused.",
+    },
+    Alert {
+        name: "QuorateConnectionsRefused",
+        expr: "increase(quorate_connections_refused_total[5m]) > 0",
+        for_duration: "0m",
+        severity: Severity::Warning,
+        summary: "the {{ $labels.port }} port of {{ $labels.instance }} is at its limit of connections",
+        action: "Spread the clients over more nodes. The node's log shows if its limit of open files is too low.",
+    },
+    Alert {
+        name: "QuorateRolloutRolledBack",
+        expr: "increase(quorate_config_rollouts_total{outcome=\"rolled_back\"}[15m]) > 0",
+        for_duration: "0m",
+        severity: Severity::Warning,
+        summary: "{{ $labels.instance }} has rolled back a configuration rollout",
+        action: "The node's log names the prefix. Run `quorate config history PREFIX`.",
+    },
+    Alert {
         name: "QuorateAlarm",
         expr: "quorate_alarms > 0",
         for_duration: "1m",
@@ -31,19 +102,19 @@ const ALERTS: &[Alert] = &[
     },
     Alert {
         name: "QuorateNodeAway",
-        expr: "max by (peer) (quorate_peer_reachable) == 0",
+        expr: "max by (job, namespace, peer) (quorate_peer_reachable) == 0",
         for_duration: "2m",
         severity: Severity::Critical,
         summary: "node {{ $labels.peer }} is unreachable from all nodes",
-        action: "Restart the node, or replace it with `quorate node replace`.",
+        action: "Restart the node. If it is lost for good, `quorate advise` shows how to remove it.",
     },
     Alert {
         name: "QuorateRequestsRefused",
-        expr: "sum by (instance) (rate(quorate_gateway_requests_total{code=~\"UNAVAILABLE|RESOURCE_EXHAUSTED|INTERNAL|DATA_LOSS\"}[5m])) \
+        expr: "sum by (instance) (rate(quorate_gateway_requests_total{code=~\"UNAVAILABLE|RESOURCE_EXHAUSTED|DEADLINE_EXCEEDED|INTERNAL|DATA_LOSS\"}[5m])) \
                > 0.01 * sum by (instance) (rate(quorate_gateway_requests_total[5m]))",
         for_duration: "5m",
         severity: Severity::Critical,
-        summary: "{{ $labels.instance }} is refusing more than 1 % of its requests",
+        summary: "{{ $labels.instance }} is failing more than 1 % of its requests",
         action: "Run `quorate explain KEY` to see which levels are available, and why the others are not.",
     },
     Alert {
@@ -104,11 +175,11 @@ const ALERTS: &[Alert] = &[
     },
     Alert {
         name: "QuorateMemoryFull",
-        expr: "quorate_engine_memory_bytes > 0.6 * 128 * 1024 * 1024",
+        expr: "quorate_engine_memory_bytes > 0.6 * quorate_engine_memory_max_bytes",
         for_duration: "5m",
         severity: Severity::Warning,
         summary: "{{ $labels.instance }} is throttling writes because its disk cannot keep up",
-        action: "Spread the load over more nodes, or raise --engine-memory-max-bytes (and this threshold).",
+        action: "Spread the load over more nodes, or raise --engine-memory-max-bytes.",
     },
 ];
 
