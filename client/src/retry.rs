@@ -182,6 +182,7 @@ pub(crate) fn is_transient(error: &ServerError) -> bool {
             | Reason::RevisionFuture
             | Reason::PageTokenMismatch
             | Reason::QuotaExceeded
+            | Reason::DiskFull
             | Reason::SchemaViolated
             | Reason::BelowWindow
             | Reason::RequestIdReused

@@ -1,5 +1,5 @@
 //! Alarms of an etcd keyspace. Clients activate, list and deactivate them with `Maintenance.Alarm`, and an
-//! active alarm blocks certain requests. Quorate never raises one itself.
+//! active alarm blocks certain requests. The list also has `NOSPACE` for each node whose disk is full.
 //!
 //! Alarms are stored in the catalog's settings, so every node has a copy and enforces a change shortly after.
 
@@ -9,10 +9,10 @@ use quorate_cluster::catalog::CatalogError;
 use quorate_cluster::etcd_alarms::{SETTINGS, prefix_of};
 use quorate_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::etcd::etcdserverpb::request_op::Request;
-use quorate_proto::etcd::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, TxnRequest};
+use quorate_proto::etcd::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 use quorate_proto::internal::etcd_command::Request as Change;
 use quorate_proto::internal::{Catalog, command};
-use quorate_raft::UpdateError;
+use quorate_raft::{UpdateError, adds_data};
 use tokio::time::Instant;
 use tonic::Status;
 use tracing_mutex::parkinglot::Mutex;
@@ -74,6 +74,21 @@ impl EtcdStore {
         Ok(alarms_in(catalog.wire(), keyspace))
     }
 
+    /// Adds `NOSPACE` for each node whose disk is full. The replicas enforce these alarms, and they clear themselves.
+    pub(super) fn with_full_disks(&self, mut alarms: Vec<AlarmMember>) -> Vec<AlarmMember> {
+        let local = self.gateway.node();
+        for node in local.catalog().nodes() {
+            let alarm = AlarmMember {
+                member_id: node.id.0,
+                alarm: AlarmType::Nospace.into(),
+            };
+            if local.is_disk_full(node.id) && !alarms.contains(&alarm) {
+                alarms.push(alarm);
+            }
+        }
+        alarms
+    }
+
     /// Activates, deactivates or lists alarms.
     ///
     /// # Errors
@@ -110,7 +125,8 @@ impl EtcdStore {
         let (before, refusal) = last_attempt.into_inner();
         match (updated, action) {
             (Err(UpdateError::TimedOut), _) => Err(errors::timed_out()),
-            (_, AlarmAction::Get) => Ok(before
+            (_, AlarmAction::Get) => Ok(self
+                .with_full_disks(before)
                 .into_iter()
                 .filter(|alarm| is_any || alarm.alarm == requested.alarm)
                 .collect()),
@@ -135,23 +151,11 @@ impl EtcdStore {
         if is_raised(AlarmType::Corrupt) && !is_read_only(operation) {
             return Err(errors::corrupt());
         }
-        if is_raised(AlarmType::Nospace) && needs_space(operation) {
+        if is_raised(AlarmType::Nospace) && adds_data(operation) {
             Err(errors::no_space())
         } else {
             Ok(())
         }
-    }
-}
-
-fn needs_space(operation: &command::Operation) -> bool {
-    match operation {
-        command::Operation::LeaseGrant(_) => true,
-        command::Operation::Etcd(change) => match &change.request {
-            Some(Change::Put(_)) => true,
-            Some(Change::Txn(txn)) => contains_put(txn),
-            Some(Change::DeleteRange(_) | Change::Compact(_)) | None => false,
-        },
-        _ => false,
     }
 }
 
@@ -165,16 +169,6 @@ fn is_read_only(operation: &command::Operation) -> bool {
     };
     let mut operations = txn.success.iter().chain(&txn.failure);
     operations.all(|operation| matches!(&operation.request, Some(Request::RequestRange(_))))
-}
-
-/// Whether any branch of a transaction contains a put.
-fn contains_put(txn: &TxnRequest) -> bool {
-    let mut operations = txn.success.iter().chain(&txn.failure);
-    operations.any(|operation| match &operation.request {
-        Some(Request::RequestPut(_)) => true,
-        Some(Request::RequestTxn(inner)) => contains_put(inner),
-        Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => false,
-    })
 }
 
 #[cfg(test)]

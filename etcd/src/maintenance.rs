@@ -83,16 +83,20 @@ impl Maintenance for MaintenanceService {
         let deadline = deadline_of(request.metadata())?;
         let (reply, state) = self.0.query_state(EtcdLook::default(), deadline).await?;
         let report = self.0.gateway.node().local_report(false, "").await;
-        let bytes = report.node.as_ref().map_or(0, |node| node.engine_bytes);
-        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+        let engine = self.0.gateway.node().engine();
+        let bytes = engine.size_bytes();
         let trouble = report.node.map(|node| node.trouble);
         let trouble = trouble.filter(|trouble| !trouble.is_empty());
-        let alarms = self.0.alarms()?.into_iter().map(format_alarm);
+        let alarms = self
+            .0
+            .with_full_disks(self.0.alarms()?)
+            .into_iter()
+            .map(format_alarm);
         Ok(Response::new(StatusResponse {
             header: Some(self.0.header(reply.revision, reply.term)),
             version: ETCD_VERSION.to_owned(),
-            db_size: bytes,
-            db_size_in_use: bytes,
+            db_size: bytes.cast_signed(),
+            db_size_in_use: engine.used_bytes().min(bytes).cast_signed(),
             leader: state.leader,
             raft_index: state.index,
             raft_applied_index: state.index,
@@ -121,9 +125,12 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
-        // Nothing to do: the engine reclaims disk space automatically.
         let deadline = deadline_of(request.metadata())?;
         let (reply, _) = self.0.query_state(EtcdLook::default(), deadline).await?;
+        let defragmented = self.0.gateway.node().defragment().await;
+        defragmented.map_err(|error| {
+            Status::unavailable(format!("etcdserver: failed to defragment: {error}"))
+        })?;
         Ok(Response::new(DefragmentResponse {
             header: Some(self.0.header(reply.revision, reply.term)),
         }))

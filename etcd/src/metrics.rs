@@ -99,7 +99,7 @@ async fn range_metrics(store: &EtcdStore) -> String {
         .map(|(_, range)| range.id);
     let has_leader = range.is_some_and(|range| store.gateway.linearizable_problem(range).is_none());
     let report = node.local_report(false, &store.keyspace).await;
-    let bytes = report.node.map_or(0, |node| node.data_bytes);
+    let bytes = report.node.map_or(0, |node| node.engine_bytes);
     let local = report
         .replicas
         .into_iter()
@@ -138,7 +138,12 @@ async fn range_metrics(store: &EtcdStore) -> String {
         (
             "etcd_mvcc_db_total_size_in_bytes",
             bytes,
-            "Size of the node's data directory in bytes, including all keyspaces.",
+            "Size of the node's engine in bytes, including all keyspaces.",
+        ),
+        (
+            "etcd_mvcc_db_total_size_in_use_in_bytes",
+            node.engine().used_bytes().min(bytes),
+            "The part of that size that holds data and history.",
         ),
     ];
     format!(

@@ -1,7 +1,7 @@
 //! Why a replica did not serve a call, with errors as etcd statuses.
 
 use quorate_gateway::routing::attempt::{self, ReplicaError};
-use quorate_raft::{ProposeError, ReadError};
+use quorate_raft::{DiskFull, ProposeError, ReadError};
 use quorate_storage::engine::EngineError;
 use quorate_types::NodeId;
 use tonic::Status;
@@ -27,6 +27,10 @@ impl ReplicaError for EtcdError {
 
     fn too_large(_: &ProposeError) -> EtcdError {
         EtcdError(errors::request_too_large())
+    }
+
+    fn disk_full(_: DiskFull) -> EtcdError {
+        EtcdError(errors::no_space())
     }
 
     fn memory_full(_: usize) -> EtcdError {

@@ -75,6 +75,11 @@ pub trait Peers: Send + Sync {
     /// Throttles background traffic: waits until `bytes` fit in the bandwidth budget for a node's region.
     async fn pace(&self, _node: NodeId, _bytes: usize) {}
 
+    /// Whether this node has disk space for more copies of rows. Work that `is_urgent` may use part of the reserve.
+    fn has_disk_space(&self, _is_urgent: bool) -> bool {
+        true
+    }
+
     /// Whether WAL syncs on this node have stopped returning.
     fn is_disk_stalled(&self) -> bool {
         false

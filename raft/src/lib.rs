@@ -19,6 +19,7 @@ pub use group::claims::{Claim, ClaimGuard, PendingTerms};
 pub use group::committed_view::CommittedView;
 pub use group::quota_claims::{AllowanceState, QuotaClaim};
 pub use group::reservations::ReservationInfo;
+pub use group::space_gate::{DiskFull, adds_data, update_adds_data};
 pub use group::write_gate::{WRITE_PAUSE_MAX, WritePause, WritePermit};
 pub use group::{CommittedProposal, Group, ProposeError, ReadError, ReadPoint};
 pub use machine::shared_quota::WriteSizes;
@@ -28,7 +29,7 @@ pub use node::group_failure::GroupFailed;
 pub use node::reconcile::UpdateError;
 pub use node::redundancy::Redundancy;
 pub use node::replace_node::{ReplaceError, ReplaceStep};
-pub use node::status::{DiskSpace, NodeLoad};
+pub use node::status::NodeLoad;
 pub use node::{
     Environment, RANGE_MAX_BYTES_DEFAULT, RANGE_MAX_REQUESTS_DEFAULT, REBUILD_AFTER_DEFAULT,
     RaftNode, RaftNodeOptions, StartError,

@@ -8,8 +8,9 @@ use quorate_client::private_files;
 /// The subdirectories of a data directory. Each may be a symbolic link to another disk.
 const SUBDIRECTORIES: [&str; 3] = ["log", "engine", "audit"];
 /// The prefixes of the names of its other entries.
-const OTHER_ENTRIES: [&str; 7] = [
+const OTHER_ENTRIES: [&str; 8] = [
     "LOCK",
+    quorate_storage::disk::BALLAST_FILE,
     "catalog.copy",
     "disks.met",
     "splits.skipped",

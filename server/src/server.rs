@@ -26,8 +26,8 @@ use quorate_gateway::{
     start_eventual,
 };
 use quorate_proto::internal::CatalogNode;
-use quorate_raft::{DiskSpace, Environment, RaftNode, RaftNodeOptions, StartError};
-use quorate_storage::disk::{DirLock, Disk, FaultDisk, RealDisk};
+use quorate_raft::{Environment, RaftNode, RaftNodeOptions, StartError};
+use quorate_storage::disk::{DirLock, Disk, FaultDisk, RealDisk, ReservedDisk};
 use quorate_storage::engine::{Engine, EngineError, EngineOptions};
 use quorate_storage::log::{LogError, LogIdentity, LogOptions, NodeLog};
 use quorate_tls::{CertificateOwner, CertsError, Credentials};
@@ -134,6 +134,8 @@ pub struct ServerOptions {
     pub phi_max: f64,
     /// Memory limit for the engine's tables.
     pub engine_memory_max_bytes: u64,
+    /// Free space below which the node takes no new data, or `None` for the default.
+    pub disk_reserve_bytes: Option<u64>,
     /// Size above which a range is split, if its keyspace splits automatically.
     pub range_max_bytes: u64,
     /// Requests per second above which a range is split, if its keyspace splits automatically.
@@ -340,8 +342,7 @@ async fn serve(
             let _ = stopped.wait_for(|stop| *stop).await;
         })
     };
-    let dir = options.dir.clone();
-    node.raft.set_disk_space(move || disk_space(&dir));
+
     let load = node_load::start(options.dir.clone());
     node.raft.set_load(move || *load.borrow());
     node.gateway.spawn_nodes_wanted_metric();
@@ -440,17 +441,6 @@ async fn watch_auth_enabled(
     }
 }
 
-/// The free and total space of a directory's file system, or zeros if the OS does not report them.
-fn disk_space(dir: &Path) -> DiskSpace {
-    rustix::fs::statvfs(dir).map_or_else(
-        |_| DiskSpace::default(),
-        |disk| DiskSpace {
-            free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
-            total_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
-        },
-    )
-}
-
 /// Starts serving the etcd API.
 fn serve_etcd(
     options: &ServerOptions,
@@ -518,6 +508,12 @@ fn cluster_tag(name: &str) -> [u8; 16] {
 async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<Node, ServerError> {
     let disk = disk(options)?;
     let lock = lock_data_dir(&disk, options)?;
+    let disk = ReservedDisk::wrap(
+        disk,
+        &options.dir,
+        &["log", "engine"],
+        options.disk_reserve_bytes,
+    );
     let dir = options.dir.join("log");
     let identity = LogIdentity {
         cluster: cluster_tag(&options.cluster),

@@ -265,6 +265,9 @@ const fn reason_hint(reason: Reason) -> Option<&'static str> {
             Some("`quorate resolve KEY` shows the values and replaces them with one")
         }
         Reason::SchemaViolated => Some("`quorate config schema show PREFIX` shows the schema"),
+        Reason::DiskFull => Some(
+            "`quorate ranges` shows the sizes; deleted keys keep their space for the keyspace's --history",
+        ),
         Reason::QuotaExceeded => Some(
             "delete data, or raise the quota: for a prefix with `quorate config quota set`, for a keyspace with \
                  `quorate keyspace alter --quota`",

@@ -102,6 +102,7 @@ impl Exit {
             | Reason::RevisionCollected
             | Reason::RevisionFuture
             | Reason::QuotaExceeded
+            | Reason::DiskFull
             | Reason::BelowWindow
             | Reason::RequestIdReused
             | Reason::CounterOverflow
@@ -226,6 +227,7 @@ mod tests {
                     Reason::RevisionCollected,
                     Reason::RevisionFuture,
                     Reason::QuotaExceeded,
+                    Reason::DiskFull,
                     Reason::BelowWindow,
                     Reason::RequestIdReused,
                     Reason::CounterOverflow,

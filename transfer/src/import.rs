@@ -313,7 +313,8 @@ fn is_fatal(error: &ClientError) -> bool {
             | Reason::LevelNotServed
             | Reason::NotImplemented
             | Reason::PolicyMismatch
-            | Reason::QuotaExceeded,
+            | Reason::QuotaExceeded
+            | Reason::DiskFull,
         ) => true,
         Some(_) | None => error.effect() == Effect::Unknown || error.is_retryable(),
     }

@@ -116,6 +116,8 @@ reasons! {
     Overloaded = "OVERLOADED",
     /// The quota of the keyspace, or of a prefix of it, is used up.
     QuotaExceeded = "QUOTA_EXCEEDED",
+    /// A replica has no disk space for new data. Reads and deletes still work.
+    DiskFull = "DISK_FULL",
     /// The response would exceed its size limit. The error's effect says whether writes were applied.
     ResponseTooLarge = "RESPONSE_TOO_LARGE",
     /// A value does not match the schema of its prefix.

@@ -4,7 +4,7 @@
 //!
 //! etcd orders rows by revision, but ranges are read in key order. The rows are therefore spooled to one
 //! temporary file, and the snapshot is built in a second. Both are unnamed files in the node's data
-//! directory, and do not outlive the process.
+//! directory, or in the system's temporary directory if they might fill the node's disk.
 
 mod access;
 mod bolt;
@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use prost::Message;
@@ -22,6 +22,7 @@ use quorate_gateway::access::service::ADMIN;
 use quorate_proto::etcd::etcdserverpb::SnapshotResponse;
 use quorate_proto::etcd::mvccpb::KeyValue;
 use quorate_proto::internal::{EtcdLease, EtcdLeaseLook};
+use quorate_storage::disk::{Disk, RealDisk};
 use sha2::{Digest, Sha256};
 use tonic::Status;
 
@@ -242,6 +243,24 @@ async fn run_blocking<T: Send + 'static>(
 }
 
 impl EtcdStore {
+    /// The directory for a snapshot's two files.
+    fn snapshot_dir(&self) -> PathBuf {
+        let (node, temporary) = (self.gateway.node(), std::env::temp_dir());
+        let bytes_max = 2 * (node.engine().used_bytes() + node.engine().backlog_bytes() as u64);
+        let headroom = node.headroom_bytes(node.node_id());
+        let is_usable = || {
+            RealDisk
+                .space(&temporary)
+                .is_some_and(|it| it.free_bytes > headroom)
+                && tempfile::tempfile_in(&temporary).is_ok()
+        };
+        if headroom < bytes_max && is_usable() {
+            temporary
+        } else {
+            node.dir().to_owned()
+        }
+    }
+
     /// Streams an etcd snapshot file with all rows at one revision, and the current leases and users.
     pub(super) async fn snapshot(
         self,
@@ -250,7 +269,7 @@ impl EtcdStore {
         parts: Sender<SnapshotResponse>,
     ) -> Result<(), Status> {
         let _admitted = admit_etcd(&self.gateway, 0, true)?;
-        let dir = self.gateway.node().dir().to_owned();
+        let dir = self.snapshot_dir();
         let spool_dir = dir.clone();
         let mut spool = run_blocking(move || RowSpool::new(&spool_dir)).await?;
         let mut pages = Pages::all(0, false);

@@ -19,6 +19,10 @@ use crate::replica::rows::RowKeys;
 /// this long: that rest may never expire, and may be deleted.
 const RECHECK_MICROSECONDS: u64 = 3_600_000_000;
 
+/// Flushed WAL entries are purged once they have this size, or the smaller one if the WAL is kept compact.
+const PURGE_BYTES: u64 = 1 << 20;
+const COMPACT_PURGE_BYTES: u64 = 8 << 10;
+
 /// When to check a record again of which nothing could be removed at `deadline`; `None` if its usual
 /// row in the expiry index is still to come.
 fn recheck_at(record: &Record, deadline: Timestamp) -> Option<Timestamp> {
@@ -170,7 +174,13 @@ impl Replica {
             ]);
         }
         let durable = self.table.durable().map_or(0, |position| position.index);
-        if durable >= state.purged + PURGE_ENTRIES
+        let bytes_max = if self.log.node().is_compact() {
+            COMPACT_PURGE_BYTES
+        } else {
+            PURGE_BYTES
+        };
+        if (durable >= state.purged + PURGE_ENTRIES
+            || self.log.bytes_between(0, durable) >= bytes_max)
             && let Some(id) = self.log.log_id(durable)
         {
             let mut state = state;

@@ -107,7 +107,11 @@ impl Inner {
                 continue;
             };
             let started = Instant::now();
-            let outcome = replica.transfer_page(self.page_rows(), unflushed_bytes_max);
+            let outcome = if self.peers.has_disk_space(replica.has_ended()) {
+                replica.transfer_page(self.page_rows(), unflushed_bytes_max)
+            } else {
+                Ok(PageOutcome::Blocked)
+            };
             if outcome.as_ref().is_ok_and(|it| *it != PageOutcome::Idle) {
                 self.copying.scheduled.lock().insert(range);
             }

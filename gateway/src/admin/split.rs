@@ -32,6 +32,8 @@ impl Gateway {
         if let Some(halves) = halves(keyspace, &split_key) {
             return Ok(split_progress(keyspace, halves));
         }
+        let has_space = self.node().check_space_for_split(range.id).await;
+        has_space.map_err(|problem| GatewayError::field("key", problem))?;
         let change = |base: &wire::Catalog| with_split(base, range.id, &split_key);
         let progress = |view: &CatalogView| {
             let keyspace = any_keyspace(view, &request.keyspace).ok()?;

@@ -3,6 +3,7 @@
 
 mod cache_scan;
 pub(crate) mod converge;
+mod delete_prefix;
 pub(crate) mod key_view;
 pub(crate) mod ladder;
 mod pages;
@@ -295,17 +296,22 @@ impl Gateway {
         time.saturating_sub(Duration::from_micros(lag.unsigned_abs()).min(CLOCK_OFFSET_MAX))
     }
 
-    /// Applies backpressure while this node's disk is behind. A write of a `mixed` keyspace with a
+    /// Applies backpressure while disks are full or behind. A write of a `mixed` keyspace with a
     /// linearizable rung is throttled by the log instead.
     async fn throttle_eventual_write(
         &self,
         request: &WriteRequest,
         context: &Context,
     ) -> Result<(), GatewayError> {
+        let bytes = request.key.len() + request.update.value_bytes();
+        if quorate_raft::update_adds_data(&request.update) {
+            self.node()
+                .admit_data(request.range, bytes, context.deadline)
+                .await?;
+        }
         if !request.strong.is_empty() {
             return Ok(());
         }
-        let bytes = request.key.len() + request.update.value_bytes();
         let throttled = self.node().throttle_write(bytes, context.deadline).await;
         throttled.map_err(|full| GatewayError::memory_full(full.limit_bytes))
     }

@@ -88,6 +88,10 @@ impl Peers for RaftPeers {
             Some(Request::Decide(decide)) if !decide.deltas.is_empty() && !self.reachable(to) => {
                 return Err(PeerFailure::NotSent(to));
             }
+            // This node would have to store the states in the response.
+            Some(Request::Join(join)) if join.answer_states && self.0.declines_data() => {
+                return Err(PeerFailure::NotSent(to));
+            }
             Some(Request::Decide(_) | Request::Ladder(_)) => {
                 self.0.call_peer(to, range, request, timeout).await
             }
@@ -120,6 +124,10 @@ impl Peers for RaftPeers {
 
     fn steady(&self, node: NodeId) -> bool {
         self.0.peer_steady(node)
+    }
+
+    fn has_disk_space(&self, is_urgent: bool) -> bool {
+        !self.0.declines_data() && (is_urgent || !self.0.is_disk_full(self.0.node_id()))
     }
 
     fn is_disk_stalled(&self) -> bool {

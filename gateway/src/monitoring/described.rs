@@ -219,6 +219,36 @@ pub(super) const METRICS: &[(Kind, &str, &str)] = &[
         "Keys removed because their TTL expired.",
     ),
     (
+        Gauge,
+        "quorate_disk_free_bytes",
+        "Free space on the node's disk.",
+    ),
+    (
+        Gauge,
+        "quorate_disk_total_bytes",
+        "Capacity of the node's disk.",
+    ),
+    (
+        Gauge,
+        "quorate_disk_reserve_bytes",
+        "Free space below which the node takes no new data.",
+    ),
+    (
+        Gauge,
+        "quorate_engine_size_bytes",
+        "Disk space that the engine's files take.",
+    ),
+    (
+        Gauge,
+        "quorate_engine_used_bytes",
+        "The part of that space that holds data and history.",
+    ),
+    (
+        Gauge,
+        "quorate_log_size_bytes",
+        "Disk space that the log's files take.",
+    ),
+    (
         Counter,
         "quorate_log_bytes_total",
         "Bytes written to the log.",

@@ -5,12 +5,10 @@
 //! token of a bounded query is therefore encrypted, with a key from the catalog that all nodes share.
 
 use bytes::Bytes;
-use quorate_cluster::access::change::with_session_key;
-use quorate_cluster::catalog::next_epoch;
 use quorate_cluster::version::PRIVATE_POSITIONS_VERSION;
 use quorate_proto::v1;
+use quorate_types::boxed_future;
 use quorate_types::query::IndexPlace;
-use quorate_types::{RangeId, boxed_future};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -18,14 +16,6 @@ use crate::request::errors::GatewayError;
 use crate::request::opaque::{self, Kind};
 use crate::request::page_token::PageToken;
 use crate::strong::page_level::EarlierPages;
-
-/// The error of a node that cannot obtain the key. The client may retry.
-fn key_unavailable() -> GatewayError {
-    GatewayError::NoMajority {
-        range: RangeId::META,
-        missing: Vec::new(),
-    }
-}
 
 impl Gateway {
     /// Encodes the token for the next page of `request`.
@@ -49,17 +39,7 @@ impl Gateway {
         {
             return Ok(token.encode(Kind::Query, self.cluster()));
         }
-        let mut secret = catalog.access().session_key().clone();
-        if secret.is_empty() {
-            // Earlier releases created the key only with the first password.
-            let random = self.random_bytes::<32>();
-            let updated = self.node().update_catalog(deadline, |base| {
-                Ok(with_session_key(next_epoch(base), &random))
-            });
-            let updated = updated.await.map_err(|_| key_unavailable())?;
-            secret = updated.access().session_key().clone();
-        }
-        token.key = opaque::encrypt(&secret, self.random_bytes(), &token.key);
+        token.key = self.encrypt_position(&token.key, deadline).await?;
         Ok(token.encode(Kind::EncryptedQuery, self.cluster()))
     }
 
@@ -86,15 +66,7 @@ impl Gateway {
         };
         let mut token = PageToken::decode(kind, self.cluster(), fingerprint, sealed)?;
         if is_encrypted {
-            let mut catalog = self.node().catalog();
-            if catalog.access().session_key().is_empty() {
-                catalog = self.newest_or_local_catalog(deadline).await;
-            }
-            let secret = catalog.access().session_key();
-            if secret.is_empty() {
-                return Err(key_unavailable());
-            }
-            token.key = opaque::decrypt(secret, &token.key).ok_or_else(malformed)?;
+            token.key = self.decrypt_position(&token.key, deadline).await?;
         }
         let position = IndexPlace::decode(&token.key).ok_or_else(malformed)?;
         Ok((position, EarlierPages::from(&token)))

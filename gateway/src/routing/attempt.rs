@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
-use quorate_raft::{ProposeError, ReadError};
+use quorate_raft::{DiskFull, ProposeError, ReadError};
 use quorate_types::{NodeId, ReadLevel};
 use tokio::time::Instant;
 
@@ -47,6 +47,8 @@ pub trait ReplicaError {
     fn too_large(error: &ProposeError) -> Self;
     /// The memory for writes that have not reached the disk is exhausted.
     fn memory_full(limit_bytes: usize) -> Self;
+    /// A replica has no disk space for new data.
+    fn disk_full(error: DiskFull) -> Self;
 }
 
 impl<E: ReplicaError> From<ReadError> for AttemptError<E> {
@@ -66,6 +68,7 @@ impl<E: ReplicaError> From<ProposeError> for AttemptError<E> {
             ProposeError::NoMajority | ProposeError::Stopped => {
                 AttemptError::Redirect { hint: None }
             }
+            ProposeError::DiskFull(full) => AttemptError::Rejected(E::disk_full(full)),
             ProposeError::Unknown => AttemptError::Unknown,
             ProposeError::Reserved => AttemptError::Retryable(E::timed_out()),
             ProposeError::TooLarge { .. } => AttemptError::Rejected(E::too_large(&error)),

@@ -12,7 +12,7 @@ use quorate_cluster::catalog::RangeView;
 use quorate_cluster::transport::CallError;
 use quorate_proto::internal::ForwardResponse;
 use quorate_proto::v1::{pipeline_request::Request, pipeline_response::Response};
-use quorate_raft::{Group, ProposeError};
+use quorate_raft::{DiskFull, Group, ProposeError};
 use quorate_types::{Effect, NodeId, Reason, RequestHandle};
 use tokio::time::Instant;
 
@@ -35,6 +35,10 @@ impl ReplicaError for GatewayError {
 
     fn too_large(error: &ProposeError) -> GatewayError {
         GatewayError::field("message", error.to_string())
+    }
+
+    fn disk_full(error: DiskFull) -> GatewayError {
+        error.into()
     }
 
     fn memory_full(limit_bytes: usize) -> GatewayError {

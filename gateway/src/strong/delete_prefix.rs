@@ -12,6 +12,7 @@ use quorate_raft::machine::ApplyOutcome;
 use quorate_types::{Operation, Partitioning, Revision, prefix_end, user_interval};
 
 use crate::gateway::Gateway;
+use crate::request::consistency::{WritePlan, write_plan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::unexpected_outcome;
@@ -40,6 +41,17 @@ impl Gateway {
             return Err(GatewayError::field("if_revision", problem));
         }
         let consistency = request.consistency.as_ref();
+        if let WritePlan::Eventual(plan) = write_plan(
+            &keyspace.name,
+            keyspace.options.mode,
+            Operation::Write,
+            consistency,
+        )? && plan.strong.is_empty()
+        {
+            return self
+                .eventual_delete_prefix(keyspace, &plan, request, context)
+                .await;
+        }
         let context = Self::write_context(keyspace, Operation::Write, consistency, context)?;
         let ranges = self.remaining_ranges(keyspace, &request)?;
         if let Some(forwarded) = context.forwarded {

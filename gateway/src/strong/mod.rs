@@ -10,6 +10,7 @@ pub(crate) mod merge;
 pub(crate) mod operations;
 pub(crate) mod outcome;
 pub(crate) mod page_level;
+mod private_position;
 pub(crate) mod range_page;
 pub(crate) mod read;
 pub(crate) mod read_point;

@@ -94,7 +94,7 @@ pub struct Page {
     pub position: EventPosition,
     /// Set if tentative events were requested.
     pub tentative: Option<TentativeProgress>,
-    /// Whether the replica cannot reach a leader, or its disk is stalled.
+    /// Whether the replica cannot reach a leader, or its disk is stalled or bypassed.
     pub is_isolated: bool,
 }
 
@@ -422,7 +422,9 @@ impl Gateway {
 
     /// Whether the local replica cannot reach a leader that has a quorum, or its disk is stalled.
     fn is_isolated(&self, group: &Group) -> bool {
-        !self.node().has_working_leader(group) || self.node().is_disk_stalled()
+        !self.node().has_working_leader(group)
+            || self.node().is_disk_stalled()
+            || self.node().is_disk_bypassed()
     }
 
     /// Converts events to protobuf, as many as fit into a message together with their previous values.

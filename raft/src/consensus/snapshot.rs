@@ -205,6 +205,11 @@ impl Spool {
         Ok(state.chunks)
     }
 
+    /// The size of the file.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.state.lock().bytes
+    }
+
     /// The number of chunks stored so far.
     pub(crate) fn chunk_count(&self) -> u64 {
         self.state.lock().chunks

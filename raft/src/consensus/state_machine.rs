@@ -2,7 +2,7 @@
 //! Entries are applied to memory in batches, and responses do not wait for a flush.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
@@ -106,6 +106,8 @@ pub struct RangeMachine {
     applied: Option<LogId>,
     /// As in [`AppliedState`].
     closing_entries: u64,
+    /// See [`RangeMachine::begin_startup`].
+    startup: Weak<SnapshotMeta>,
     /// Taken once the range has ended.
     on_end: Option<EndHook>,
     /// `None` if the replica does not serve requests.
@@ -130,6 +132,7 @@ impl RangeMachine {
             membership: StoredMembership::default(),
             applied: None,
             closing_entries: 0,
+            startup: Weak::new(),
             on_end: None,
             lease_wait: None,
             clock: None,
@@ -137,6 +140,14 @@ impl RangeMachine {
         };
         machine.reload()?;
         Ok(machine)
+    }
+
+    /// Returns a guard to hold while openraft starts. It then asks for snapshots, but uses only their position, so
+    /// the durable one will do if the disk has no space to flush the replayed entries.
+    pub(crate) fn begin_startup(&mut self) -> Arc<SnapshotMeta> {
+        let durable = Arc::new(self.meta_at(self.shared.table.durable()));
+        self.startup = Arc::downgrade(&durable);
+        durable
     }
 
     /// Makes the range's recent events count against the node-wide memory budget.
@@ -525,6 +536,15 @@ impl RaftStateMachine<Consensus> for RangeMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
+        if let Some(meta) = self.startup.upgrade()
+            && !self.shared.table.has_space_to_flush()
+        {
+            let (meta, snapshot) = (SnapshotMeta::clone(&meta), SnapshotData::Ended);
+            return Ok(meta
+                .last_log_id
+                .is_some()
+                .then_some(Snapshot { meta, snapshot }));
+        }
         let Some(applied) = self.applied else {
             return Ok(None);
         };

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::state_machine::FOLLOWER_MEMORY_PERCENT_MAX;
+use crate::group::space_gate::SpaceGate;
 
 /// The memory for unflushed writes is full. The write had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +77,7 @@ impl RangePressure {
 pub(crate) struct WriteThrottle {
     engine: Engine,
     pace: Mutex<RateState>,
+    pub(crate) space: SpaceGate,
 }
 
 struct RateState {
@@ -94,6 +96,7 @@ impl WriteThrottle {
         let now = Instant::now();
         WriteThrottle {
             engine,
+            space: SpaceGate::default(),
             pace: Mutex::new(RateState {
                 next: now,
                 release: now,

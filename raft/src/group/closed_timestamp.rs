@@ -122,6 +122,7 @@ impl Group {
                 ProposeError::Unknown
                 | ProposeError::TooLarge { .. }
                 | ProposeError::Reserved
+                | ProposeError::DiskFull(_)
                 | ProposeError::Overloaded { .. },
             ) => Err(ReadError::TimedOut),
             Err(ProposeError::Stopped) => Err(ReadError::Stopped),

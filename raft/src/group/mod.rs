@@ -24,6 +24,7 @@ pub(crate) mod read_lease;
 pub(crate) mod rebalance_state;
 pub(crate) mod reservations;
 mod revision_time;
+pub(crate) mod space_gate;
 mod timers;
 pub(crate) mod write_gate;
 
@@ -69,6 +70,7 @@ use crate::group::rebalance_state::{
     IdleTracker, MergeState, MoveState, RequestOrigins, SizeEstimate, SplitState,
 };
 use crate::group::reservations::{QueueTicket, ReservationQueue};
+use crate::group::space_gate::{DiskFull, adds_data};
 use crate::group::write_gate::{WriteGate, is_gated};
 use crate::machine::etcd::Revisions;
 use crate::machine::leases::{Lease, LeaseKey};
@@ -133,6 +135,9 @@ pub enum ProposeError {
         /// How long to wait before retrying.
         retry_after: Duration,
     },
+    /// A replica has no space for the data that the command adds. No effect.
+    #[error(transparent)]
+    DiskFull(#[from] DiskFull),
     /// An unfinished cross-range transaction has reserved one of the command's keys. No effect.
     #[error("a key is reserved by a transaction whose outcome this replica does not know yet")]
     Reserved,
@@ -392,8 +397,12 @@ impl Group {
         let is_throttled = self.range != RangeId::META && is_throttled(command.operation.as_ref());
         let is_queued = self.queue.must_queue(command.operation.as_ref());
         let is_gated = is_gated(command.operation.as_ref());
+        let needs_space = self.backlog.space.is_active()
+            && self.range != RangeId::META
+            && command.operation.as_ref().is_some_and(adds_data);
         drop(command);
         let admission = Admission {
+            needs_space,
             is_throttled,
             is_queued,
             is_gated,
@@ -425,6 +434,9 @@ impl Group {
                 limit_bytes: full.limit_bytes,
                 retry_after: full.retry_after,
             })?;
+        }
+        if admission.needs_space {
+            Box::pin(self.admit_data(bytes.len(), deadline)).await?;
         }
         let _permit = if admission.is_gated {
             Some(self.admit_write(started, deadline).await)
@@ -731,6 +743,8 @@ impl Group {
 /// The conditions that a command waits for before it is proposed.
 #[derive(Clone, Copy)]
 struct Admission {
+    /// Check the free space of the replicas.
+    needs_space: bool,
     /// Wait while memory is full.
     is_throttled: bool,
     /// Earlier commands are waiting for one of its keys.

@@ -17,6 +17,8 @@ pub(crate) enum AlarmSubject {
     Diverged(RangeId),
     /// The local replica has stopped because its log conflicts with the leader's.
     Stopped(RangeId),
+    /// The free space has reached the reserve.
+    DiskFull,
     /// WAL syncs do not return.
     DiskStalled,
     /// A range makes no progress although a majority is reachable.
@@ -28,7 +30,7 @@ pub(crate) enum AlarmSubject {
 }
 
 impl AlarmSubject {
-    const KINDS: [&'static str; 8] = [
+    const KINDS: [&'static str; 9] = [
         "clock",
         "replicas-differ",
         "stopped-replica",
@@ -37,6 +39,7 @@ impl AlarmSubject {
         "task-failing",
         "secret-key",
         "certificate-expired",
+        "disk-full",
     ];
 
     fn kind(self) -> &'static str {
@@ -45,6 +48,7 @@ impl AlarmSubject {
             AlarmSubject::Clock => Self::KINDS[0],
             AlarmSubject::Diverged(_) => Self::KINDS[1],
             AlarmSubject::Stopped(_) => Self::KINDS[2],
+            AlarmSubject::DiskFull => Self::KINDS[8],
             AlarmSubject::DiskStalled => Self::KINDS[3],
             AlarmSubject::RangeStalled => Self::KINDS[4],
             AlarmSubject::SecretKey => Self::KINDS[6],

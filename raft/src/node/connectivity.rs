@@ -26,6 +26,7 @@ struct PeerReport {
     routes: Vec<wire::Route>,
     stalled_ranges: Vec<u64>,
     is_disk_slow: bool,
+    space: Option<wire::SpaceReport>,
 }
 
 impl PeerReports {
@@ -42,6 +43,7 @@ impl PeerReports {
             routes: heartbeat.routes.clone(),
             stalled_ranges: heartbeat.stalled_ranges.clone(),
             is_disk_slow: heartbeat.is_disk_slow,
+            space: heartbeat.space,
         };
         self.0.write().insert(peer, report);
     }
@@ -93,6 +95,11 @@ impl PeerReports {
             .read()
             .get(&peer)
             .map_or_else(Vec::new, |it| it.routes.clone())
+    }
+
+    /// The space that `peer` reports.
+    pub(crate) fn space(&self, peer: NodeId) -> Option<wire::SpaceReport> {
+        self.0.read().get(&peer)?.space
     }
 
     /// Whether `peer` reports a slow or stalled disk.

@@ -110,6 +110,7 @@ impl Inner {
                 AlarmSubject::Clock
                 | AlarmSubject::CertificateExpired
                 | AlarmSubject::Stopped(_)
+                | AlarmSubject::DiskFull
                 | AlarmSubject::DiskStalled
                 | AlarmSubject::SecretKey
                 | AlarmSubject::RangeStalled

@@ -3,7 +3,7 @@
 //! A *slow* disk only changes routing: requests prefer other nodes and still use this one if no other
 //! can serve them, so a cluster in which every disk is slow keeps working. A *stalled* disk also raises
 //! an alarm, fails the readiness check, and makes the node reject appends, which it would otherwise
-//! queue in memory without limit.
+//! queue in memory without limit. A disk that is bypassed for lack of space counts as slow.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -98,7 +98,7 @@ impl Inner {
         loop {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             let mut nodes = self.peers().into_iter().chain([self.node]);
-            if !nodes.any(|node| self.is_disk_slow(node)) {
+            if !self.is_disk_full(self.node) && !nodes.any(|node| self.is_disk_slow(node)) {
                 continue;
             }
             let mut led = self.all_groups();
@@ -127,13 +127,18 @@ impl Inner {
     fn is_held_up(&self, group: &Group) -> bool {
         let is_affected =
             self.is_disk_slow(self.node) || group.is_quorum(|node| self.is_connected_to(node));
-        self.is_disk_stalled() || is_affected && !group.is_quorum(|node| self.is_healthy(node))
+        self.is_disk_stalled()
+            || self
+                .throttle
+                .space
+                .bypasses(self.node, &group.voter_nodes())
+            || is_affected && !group.is_quorum(|node| self.is_healthy(node))
     }
 
     /// Whether the disk of `node`, which may be this node, is slow or stalled.
     pub(crate) fn is_disk_slow(&self, node: NodeId) -> bool {
         if node == self.node {
-            self.disk_health.is_slow.load(Ordering::Relaxed)
+            self.disk_health.is_slow.load(Ordering::Relaxed) || self.disk_space.is_bypassed()
         } else if let Some(route) = self.inbound.routes.get(node) {
             route.is_disk_slow
         } else {

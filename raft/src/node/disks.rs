@@ -369,6 +369,7 @@ impl Inner {
             routes: self.routes_for(peer),
             stalled_ranges: self.stalled_ranges.lock().clone(),
             is_disk_slow: self.is_disk_slow(self.node),
+            space: self.disk_space.report(),
             ..self.heartbeat_timing(peer)
         }
     }

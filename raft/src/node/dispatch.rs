@@ -15,6 +15,7 @@ use quorate_cluster::version::ClusterVersion;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1::EventualStatus;
+use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::RangeTable;
 use quorate_types::{NodeId, RangeId, Timestamp};
 use tokio::sync::mpsc;
@@ -144,7 +145,7 @@ pub(crate) struct Inbound {
     round_trips: Mutex<BTreeMap<NodeId, RoundTrips>>,
     /// Round-trip time to the farthest peer, in microseconds.
     pub(crate) farthest: AtomicU64,
-    pub(crate) snapshots: Mutex<BTreeMap<(RangeId, NodeId), IncomingTransfer>>,
+    pub(crate) snapshots: DiskMutex<BTreeMap<(RangeId, NodeId), IncomingTransfer>>,
 }
 
 impl Inbound {
@@ -160,7 +161,7 @@ impl Inbound {
             peers: Mutex::default(),
             round_trips: Mutex::default(),
             farthest: AtomicU64::new(0),
-            snapshots: Mutex::default(),
+            snapshots: DiskMutex::default(),
         }
     }
 
@@ -302,6 +303,9 @@ impl Inner {
             // The replica could not respond before its next sync, and these would pile up in memory.
             (None, false) if is_for_specific_replica(&body) && self.is_disk_stalled() => {
                 self.refuse(from, range, envelope.id, "the disk is stalled");
+            }
+            (None, false) if !self.has_space_for(from, range, &body) => {
+                self.refuse(from, range, envelope.id, "the disk is full");
             }
             (None, false) => self.dispatch(from, range, envelope.id, body),
         }

@@ -2,7 +2,8 @@
 //!
 //! Each range retains recent entries, so that a follower that was down can catch up without a snapshot. While
 //! all nodes are up, the ranges of a node also share one budget. Otherwise the WAL would grow with every
-//! split, and each new segment is written twice, because it must be filled with zeros first.
+//! split, and each new segment is written twice, because it must be filled with zeros first. The budget
+//! is small while the node is quiet or short of space.
 
 use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::replica_ids::node_of;
@@ -16,6 +17,8 @@ use crate::node::Inner;
 const LAGGING_RETENTION_FACTOR: u64 = 4;
 /// The budget of all ranges, as a multiple of one range's limit.
 const BUDGET_FACTOR: u64 = 2;
+/// The budget of a log that is kept compact, in segments.
+const COMPACT_BUDGET_SEGMENTS: u64 = 1;
 /// A range that uses less than the budget divided by this is not compacted to meet it.
 const BUDGET_SHARE_DIVISOR: u64 = 1024;
 
@@ -30,10 +33,14 @@ pub(super) enum LogSize {
 
 impl Inner {
     fn log_budget_bytes(&self) -> u64 {
+        if self.log.is_compact() {
+            return self.log.options().segment_bytes * COMPACT_BUDGET_SEGMENTS;
+        }
         self.options.purge_bytes.saturating_mul(BUDGET_FACTOR)
     }
 
-    /// Compares the logs with the budget. It does not apply while a peer is down or has just returned.
+    /// Compares the logs with the budget. Unless the disk is full, it does not apply while a peer is down
+    /// or has just returned.
     pub(super) fn log_size(&self) -> LogSize {
         let budget = self.log_budget_bytes();
         let live_bytes = || -> u64 {
@@ -45,7 +52,7 @@ impl Inner {
         let is_up = |peer| self.inbound.is_stably_connected(peer);
         // The first condition avoids a scan of all groups.
         if self.log.stats().segments * self.log.options().large_segment_bytes > budget
-            && self.peers().into_iter().all(is_up)
+            && (self.is_disk_full(self.node) || self.peers().into_iter().all(is_up))
             && live_bytes() > budget
         {
             LogSize::OverBudget
@@ -65,7 +72,7 @@ impl Inner {
         let flushed_bytes = log.bytes_between(0, durable);
         let must_halve = size == LogSize::OverBudget
             && flushed_bytes > self.log_budget_bytes() / BUDGET_SHARE_DIVISOR
-            && !has_follower_behind_log(group, &log);
+            && (self.is_disk_full(self.node) || !has_follower_behind_log(group, &log));
         let retained_bytes = if must_halve {
             self.options.retained_bytes.min(flushed_bytes / 2)
         } else if flushed_bytes >= self.options.purge_bytes

@@ -69,6 +69,8 @@ impl Inner {
         let mut tasks = self.tasks.lock();
         tasks.push(tokio::spawn(self.clone().heartbeat_loop()).abort_handle());
         tasks.push(tokio::spawn(self.clone().watch_disk()).abort_handle());
+        tasks.push(tokio::spawn(self.clone().watch_space()).abort_handle());
+        tasks.push(tokio::spawn(self.clone().reclaim_space()).abort_handle());
         tasks.push(tokio::spawn(self.clone().shed_leadership()).abort_handle());
         tasks.push(tokio::spawn(self.clone().maintenance()).abort_handle());
         tasks.push(tokio::spawn(self.clone().lease_loop()).abort_handle());

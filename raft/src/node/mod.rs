@@ -8,6 +8,7 @@ pub(crate) mod checksummed_file;
 mod clock;
 mod connectivity;
 mod consistency_check;
+mod disk_space;
 mod disk_stall;
 pub(crate) mod disks;
 pub(crate) mod dispatch;
@@ -78,6 +79,7 @@ use crate::group::reservations::ReservationQueue;
 use crate::group::write_gate::WriteGate;
 use crate::group::{Group, RangeRaft};
 use crate::node::alarms::{AlarmSubject, Alarms};
+use crate::node::disk_space::DiskSpace;
 use crate::node::disk_stall::DiskHealth;
 use crate::node::disks::Disks;
 use crate::node::dispatch::{EventualHandler, ForwardHandler, Inbound};
@@ -85,7 +87,7 @@ use crate::node::health::TaskFailures;
 use crate::node::rebalance::auto_split::NextMeasurement;
 use crate::node::rebalance::missed_splits::MissedSplits;
 use crate::node::rebalance::range_sizes::SizeRequests;
-use crate::node::status::{DiskSpace, DiskSpaceProbe, NodeLoad, NodeLoadProbe};
+use crate::node::status::{NodeLoad, NodeLoadProbe};
 
 /// Maximum entries per AppendEntries request.
 const APPEND_ENTRIES_MAX: u64 = 4096;
@@ -280,8 +282,7 @@ pub(crate) struct Inner {
     pub(crate) eventual: OnceLock<Arc<dyn EventualHandler>>,
     /// The address of this node's etcd API.
     pub(crate) etcd_endpoint: OnceLock<String>,
-    /// Reports disk usage. Provided by the owner of the data directory.
-    pub(crate) disk_space: OnceLock<DiskSpaceProbe>,
+    disk_space: DiskSpace,
     /// Reports node load. Provided by the owner of the process.
     pub(crate) load: OnceLock<NodeLoadProbe>,
     pub(crate) incarnation: u64,
@@ -389,7 +390,7 @@ impl RaftNode {
                 forward: OnceLock::new(),
                 eventual: OnceLock::new(),
                 etcd_endpoint: OnceLock::new(),
-                disk_space: OnceLock::new(),
+                disk_space: DiskSpace::default(),
                 load: OnceLock::new(),
                 incarnation: env.randomness.next(),
                 started_at: Instant::now(),
@@ -408,6 +409,9 @@ impl RaftNode {
         });
         let raft_node = RaftNode { inner };
         raft_node.inner.load_catalog_copy()?;
+        raft_node.inner.remove_stale_spools();
+        raft_node.inner.measure_space();
+        raft_node.inner.update_space_gate();
         raft_node.inner.load_skipped_splits()?;
         raft_node.inner.load_disks().await?;
         let known = raft_node.inner.register_peers();
@@ -514,12 +518,6 @@ impl RaftNode {
     pub fn set_etcd_endpoint(&self, endpoint: String) {
         // A second one is ignored.
         let _ = self.inner.etcd_endpoint.set(endpoint);
-    }
-
-    /// Sets the disk usage probe. Only the first call has an effect.
-    pub fn set_disk_space(&self, probe: impl Fn() -> DiskSpace + Send + Sync + 'static) {
-        // A second one is ignored.
-        let _ = self.inner.disk_space.set(DiskSpaceProbe(Box::new(probe)));
     }
 
     /// Sets the load probe. Only the first call has an effect. Without a probe, the node reports no load.
@@ -679,6 +677,7 @@ impl Inner {
         };
         let pace = Arc::<Pace>::default();
         let id = self.replica_id(view, range);
+        let _startup = machine.begin_startup();
         let raft = RangeRaft::new(id, self.config.clone(), factory, store, machine);
         let raft =
             pace::with_pace(pace.clone(), raft)

@@ -326,6 +326,7 @@ impl Inner {
                 | ProposeError::Stopped
                 | ProposeError::TooLarge { .. }
                 | ProposeError::Reserved
+                | ProposeError::DiskFull(_)
                 | ProposeError::Overloaded { .. },
             ) => redirect(None),
         }

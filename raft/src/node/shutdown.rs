@@ -125,7 +125,8 @@ impl Inner {
             .filter_map(|(id, matched)| matched.as_ref().map(|m| (m.index, *id)))
             .max_by_key(|(index, id)| {
                 let is_near = self.distances.round_trip_to(node_of(*id)).is_zero();
-                let has_fast_disk = !self.is_disk_slow(node_of(*id));
+                let has_fast_disk =
+                    !self.is_disk_slow(node_of(*id)) && !self.is_disk_full(node_of(*id));
                 (
                     self.can_lead(group, node_of(*id)),
                     has_fast_disk,

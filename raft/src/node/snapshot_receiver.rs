@@ -2,12 +2,14 @@
 //! acknowledges it once it is on disk. The sender is in `consensus::snapshot_transfer`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_cluster::transport::Class;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_storage::log::GroupLog;
 use quorate_types::{NodeId, RangeId};
+use tokio::time::Instant;
 
 use crate::consensus::log_store::wait_synced;
 use crate::consensus::snapshot::{SnapshotData, SnapshotError, Spool};
@@ -17,17 +19,22 @@ use crate::consensus::types::{
 use crate::group::Group;
 use crate::node::Inner;
 
+/// A transfer without a chunk for this long was given up by its sender.
+const ABANDONED_AFTER: Duration = Duration::from_secs(600);
+
 /// The receiver's state for the latest attempt of one sender and range.
 #[derive(Debug)]
 pub(crate) struct IncomingTransfer {
     attempt: String,
     stage: Stage,
+    last_chunk_at: Instant,
 }
 
 #[derive(Debug)]
 enum Stage {
     Collecting(Arc<Spool>),
-    Installing,
+    /// With the size of the spool file.
+    Installing(u64),
     Installed(wire::SnapshotResponse),
 }
 
@@ -38,6 +45,46 @@ enum ChunkOutcome {
 }
 
 impl Inner {
+    /// Removes the spool files of transfers that a crash has interrupted.
+    pub(super) fn remove_stale_spools(&self) {
+        let (disk, dir) = (&self.env.disk, &self.options.dir);
+        for name in disk.list(dir).unwrap_or_default() {
+            if name.starts_with("snapshot-")
+                && name.ends_with(".part")
+                && let Err(error) = disk.remove(&dir.join(&name))
+            {
+                tracing::warn!(%error, name, "failed to remove the file of an interrupted snapshot");
+            }
+        }
+    }
+
+    /// The size of the snapshots that are still to be imported. Removes those that their senders have given up.
+    pub(super) fn spooled_bytes(&self) -> u64 {
+        let mut incoming = self.inbound.snapshots.lock();
+        incoming.retain(|_, it| {
+            !matches!(it.stage, Stage::Collecting(_))
+                || it.last_chunk_at.elapsed() < ABANDONED_AFTER
+        });
+        let sizes = incoming.values().map(|transfer| match &transfer.stage {
+            Stage::Collecting(spool) => spool.bytes(),
+            Stage::Installing(bytes) => *bytes,
+            Stage::Installed(_) => 0,
+        });
+        sizes.sum()
+    }
+
+    /// Removes an incomplete transfer, and returns the size that it had reached.
+    pub(super) fn abandon_snapshot(&self, from: NodeId, range: RangeId) -> u64 {
+        let mut incoming = self.inbound.snapshots.lock();
+        let Some(Stage::Collecting(spool)) = incoming.get(&(range, from)).map(|it| &it.stage)
+        else {
+            return 0;
+        };
+        let bytes = spool.bytes();
+        incoming.remove(&(range, from));
+        bytes
+    }
+
     /// Stores a chunk. The last chunk starts the installation.
     pub(crate) fn handle_snapshot_chunk(
         &self,
@@ -73,7 +120,7 @@ impl Inner {
         let period = period.filter(|period| period.attempt == chunk.snapshot_id);
         let spool = match period.map(|period| &period.stage) {
             Some(Stage::Collecting(spool)) => spool.clone(),
-            Some(Stage::Installing) => return Ok(ChunkOutcome::Respond(installing())),
+            Some(Stage::Installing(_)) => return Ok(ChunkOutcome::Respond(installing())),
             Some(Stage::Installed(answer)) => return Ok(ChunkOutcome::Respond(*answer)),
             // A late chunk of a finished attempt, or of one whose start was lost in a restart.
             None if chunk.number > 0 => return request_chunk(0),
@@ -85,10 +132,20 @@ impl Inner {
                 let spool = Arc::new(Spool::create(self.env.disk.clone(), path)?);
                 let attempt = chunk.snapshot_id.clone();
                 let stage = Stage::Collecting(spool.clone());
-                incoming.insert((range, from), IncomingTransfer { attempt, stage });
+                incoming.insert(
+                    (range, from),
+                    IncomingTransfer {
+                        attempt,
+                        stage,
+                        last_chunk_at: Instant::now(),
+                    },
+                );
                 spool
             }
         };
+        if let Some(transfer) = incoming.get_mut(&(range, from)) {
+            transfer.last_chunk_at = Instant::now();
+        }
         if !chunk.end {
             return request_chunk(spool.add(chunk.number, &chunk.data)?);
         }
@@ -96,7 +153,7 @@ impl Inner {
             return request_chunk(spool.chunk_count());
         }
         if let Some(period) = incoming.get_mut(&(range, from)) {
-            period.stage = Stage::Installing;
+            period.stage = Stage::Installing(spool.bytes());
         }
         Ok(ChunkOutcome::Complete(spool))
     }

@@ -19,18 +19,6 @@ use crate::group::Group;
 use crate::node::alarms::AlarmSubject;
 use crate::node::{Inner, RaftNode};
 
-/// Space on the disk that holds a node's data directory, in bytes. Both fields are 0 if unknown.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DiskSpace {
-    /// Space available to the node.
-    pub free_bytes: u64,
-    /// Total capacity of the disk.
-    pub total_bytes: u64,
-}
-
-/// Returns the current disk usage.
-pub(crate) struct DiskSpaceProbe(pub(crate) Box<dyn Fn() -> DiskSpace + Send + Sync>);
-
 /// A node's load, as measured by its own process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct NodeLoad {
@@ -174,15 +162,13 @@ impl Inner {
             replicas.push(report);
         }
         let engine = self.engine.stats();
-        let log = self.log.stats();
         let problem = self.problem().unwrap_or_else(|| self.alarms.text());
         let store = self.eventual.get();
         let groups = self.all_groups();
         let is_filling = |group: &&Arc<Group>| store.is_some_and(|p| !p.is_filled(group.range));
         let filling = groups.iter().filter(is_filling).count();
         let filling = u32::try_from(filling).unwrap_or(u32::MAX);
-        let disk = self.disk_space.get().map(|probe| probe.0());
-        let disk = disk.unwrap_or_default();
+        let disk = self.disk_space.space();
         let load = self.load.get().map(|probe| probe.0()).unwrap_or_default();
         let (hints, hint_bytes) = store.map_or((0, 0), |store| store.hints());
         let repair_lag = store.map_or(Duration::ZERO, |store| store.repair_lag());
@@ -199,8 +185,8 @@ impl Inner {
             uptime_seconds: self.started_at.elapsed().as_secs(),
             ranges: u32::try_from(self.groups.read().len()).unwrap_or(u32::MAX),
             leaders,
-            log_bytes: log.bytes_written,
-            engine_bytes: engine.written_bytes,
+            log_bytes: self.log.size_bytes(),
+            engine_bytes: self.engine.size_bytes(),
             memory_bytes: engine.memory_bytes as u64,
             apply_lag,
             trouble: problem,

@@ -298,6 +298,7 @@ impl Client {
                     | ProposeError::Stopped
                     | ProposeError::TooLarge { .. }
                     | ProposeError::Reserved
+                    | ProposeError::DiskFull(_)
                     | ProposeError::Overloaded { .. },
                 ) => *node = self.world.any_node(),
             }

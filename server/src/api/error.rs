@@ -132,7 +132,7 @@ fn http_status(code: Code, reason: Option<Reason>) -> StatusCode {
         (_, Some(Reason::CompareFailed)) => StatusCode::PRECONDITION_FAILED,
         (_, Some(Reason::ValueTooLong)) => StatusCode::PAYLOAD_TOO_LARGE,
         (_, Some(Reason::RevisionCollected)) => StatusCode::GONE,
-        (_, Some(Reason::QuotaExceeded)) => StatusCode::INSUFFICIENT_STORAGE,
+        (_, Some(Reason::QuotaExceeded | Reason::DiskFull)) => StatusCode::INSUFFICIENT_STORAGE,
         (Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange, _) => {
             StatusCode::BAD_REQUEST
         }

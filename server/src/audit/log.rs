@@ -51,7 +51,8 @@ impl AuditLog {
     /// Continues the log in a directory, starting a new file.
     ///
     /// # Errors
-    /// Fails if the directory cannot be created or read, or the new file cannot be written.
+    /// Fails if the directory cannot be created or read, or the new file cannot be written for
+    /// another reason than a full disk.
     pub fn open(dir: &Path, limits: Limits) -> io::Result<AuditLog> {
         quorate_client::private_files::create_dir_all(dir)?;
         let (number, hash) = last_line(dir)?;
@@ -65,7 +66,10 @@ impl AuditLog {
             bytes: 0,
             lost: Arc::clone(&lost),
         };
-        writer.begin_file()?;
+        match writer.begin_file() {
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => writer.file = None,
+            result => result?,
+        }
         let (lines, queue) = mpsc::sync_channel(QUEUE_LINES_MAX);
         let writer = std::thread::Builder::new()
             .name("audit".to_owned())

@@ -164,6 +164,10 @@ pub(super) async fn load_rows(
         };
         loading.push(async move {
             if mode == Mode::Eventual {
+                gateway
+                    .node()
+                    .admit_data(range.id, load.encoded_len(), deadline)
+                    .await?;
                 let reservation = gateway
                     .node()
                     .throttle_write(load.encoded_len(), deadline)

@@ -412,6 +412,13 @@ async fn apply_change(
         Ok(replaces) => replaces,
         Err(error) => return Ok(refused(&error)),
     };
+    if !change.adds.is_empty() {
+        let range = keyspace.route_encoded(&key).id;
+        gateway
+            .node()
+            .admit_data(range, change.encoded_len(), deadline)
+            .await?;
+    }
     let reservation = gateway
         .node()
         .throttle_write(change.encoded_len(), deadline)

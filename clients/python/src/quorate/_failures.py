@@ -45,6 +45,7 @@ PERMANENT = frozenset(
         "REVISION_FUTURE",
         "PAGE_TOKEN_MISMATCH",
         "QUOTA_EXCEEDED",
+        "DISK_FULL",
         "SCHEMA_VIOLATED",
         "BELOW_WINDOW",
         "REQUEST_ID_REUSED",

@@ -8,9 +8,10 @@ pub(crate) mod access;
 pub(crate) mod eventual;
 pub mod range;
 pub(crate) mod text;
+mod wire;
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_cluster::access::view::AccessError as AccessRefusal;
@@ -23,12 +24,12 @@ use quorate_types::{
     format_duration,
 };
 use thiserror::Error;
-use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt};
+use tonic::Code;
 
 use crate::request::errors::access::{access_code_and_reason, access_metadata};
 use crate::request::errors::eventual::{eventual_code_and_reason, eventual_metadata};
 use crate::request::errors::text::{format_ids, truncate_message};
+pub use wire::status_of;
 
 /// The domain of our `google.rpc.ErrorInfo`.
 pub const ERROR_DOMAIN: &str = "quorate";
@@ -312,6 +313,9 @@ pub enum GatewayError {
         /// The quota and its limit.
         what: String,
     },
+    /// A replica has no disk space for new data. No effect.
+    #[error(transparent)]
+    DiskFull(#[from] quorate_raft::DiskFull),
     /// There is no such lease. No effect.
     #[error(
         "no lease {}: it was not granted here, was revoked, or has expired; create one with `quorate lease grant`",
@@ -488,9 +492,10 @@ impl GatewayError {
             | Self::OutcomeUnknown { .. }
             | Self::ChangeUnknown { .. }
             | Self::TopologyUnknown => Code::DeadlineExceeded,
-            Self::Overloaded { .. } | Self::QuotaExceeded { .. } | Self::LeaseLimit { .. } => {
-                Code::ResourceExhausted
-            }
+            Self::DiskFull(_)
+            | Self::Overloaded { .. }
+            | Self::QuotaExceeded { .. }
+            | Self::LeaseLimit { .. } => Code::ResourceExhausted,
             Self::DataLoss { .. } => Code::DataLoss,
             Self::Access(refusal) => access_code_and_reason(refusal).0,
             Self::Eventual(error) => eventual_code_and_reason(error).0,
@@ -532,6 +537,7 @@ impl GatewayError {
             Self::RequestIdReused => Reason::RequestIdReused,
             Self::Overloaded { .. } => Reason::Overloaded,
             Self::ResponseTooLarge { .. } => Reason::ResponseTooLarge,
+            Self::DiskFull(_) => Reason::DiskFull,
             Self::QuotaExceeded { .. } => Reason::QuotaExceeded,
             Self::LeaseNotFound { .. } => Reason::LeaseNotFound,
             Self::LeaseExists { .. } | Self::AlreadyInUse(_) => Reason::AlreadyExists,
@@ -565,7 +571,8 @@ impl GatewayError {
             Self::Eventual(error) => error.effect(),
             // If the peer's effect cannot be parsed, the request may have had any effect.
             Self::Remote(error) => error.effect.parse().unwrap_or(Effect::Unknown),
-            Self::Access(_)
+            Self::DiskFull(_)
+            | Self::Access(_)
             | Self::Field { .. }
             | Self::CatalogUnknown
             | Self::Restoring(_)
@@ -716,6 +723,7 @@ impl GatewayError {
             Self::IndexNotFound { name, .. } | Self::IndexBuilding(name) => {
                 put("index", name.clone())
             }
+            Self::DiskFull(full) => put("node", full.node.to_string()),
             Self::LeaseExists { id } => put("lease", id.to_string()),
             Self::Eventual(error) => eventual_metadata(error, put),
             Self::Access(refusal) => access_metadata(refusal, put),
@@ -744,52 +752,6 @@ impl GatewayError {
             _ => None,
         }
     }
-}
-
-impl From<GatewayError> for v1::Error {
-    fn from(error: GatewayError) -> Self {
-        if let GatewayError::Remote(error) = error {
-            return *error;
-        }
-        let retry_after = error.retry_after().unwrap_or_default();
-        v1::Error {
-            code: (error.code() as i32).cast_unsigned(),
-            message: truncate_message(&error.to_string()),
-            reason: error.reason().map_or("", Reason::as_str).to_owned(),
-            effect: error.effect().as_str().to_owned(),
-            retry_after_ms: u32::try_from(retry_after.as_millis()).unwrap_or(u32::MAX),
-            metadata: error.metadata(),
-        }
-    }
-}
-
-impl From<GatewayError> for Status {
-    fn from(error: GatewayError) -> Self {
-        status_of(v1::Error::from(error))
-    }
-}
-
-/// Builds the gRPC status of a unary call from an in-band error.
-pub fn status_of(error: v1::Error) -> Status {
-    let code = Code::from_i32(error.code.cast_signed());
-    let mut details = ErrorDetails::new();
-    if error.retry_after_ms > 0 {
-        details.set_retry_info(Some(Duration::from_millis(u64::from(error.retry_after_ms))));
-    }
-    if let (Some(field), Some(problem)) =
-        (error.metadata.get("field"), error.metadata.get("problem"))
-    {
-        details.add_bad_request_violation(field, problem);
-    }
-    if code == Code::FailedPrecondition {
-        let subject = error.metadata.values().next().cloned().unwrap_or_default();
-        details.add_precondition_failure_violation(&error.reason, subject, &error.message);
-    }
-    let mut metadata = error.metadata;
-    metadata.insert("effect".to_owned(), error.effect);
-    let metadata: HashMap<_, _> = metadata.into_iter().collect();
-    details.set_error_info(error.reason, ERROR_DOMAIN, metadata);
-    Status::with_error_details(code, error.message, details)
 }
 
 #[cfg(test)]

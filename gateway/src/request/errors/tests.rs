@@ -4,6 +4,8 @@
 
 use super::*;
 use quorate_types::{ClientId, RequestId};
+use tonic::Status;
+use tonic_types::StatusExt;
 
 fn handle() -> RequestHandle {
     RequestHandle {

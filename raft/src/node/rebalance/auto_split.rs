@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_cluster::catalog::{CatalogView, KeyspaceView};
+use quorate_cluster::catalog::{CatalogError, CatalogView, KeyspaceView};
 use quorate_cluster::colocation::nearest_split_key;
 use quorate_cluster::splits::with_split;
 use quorate_proto::internal as wire;
@@ -101,6 +101,8 @@ impl Inner {
     /// Starts a split in the catalog. `at` is the first encoded key of the right half. If it falls among
     /// colocated keys, the split point moves to their boundary.
     pub(crate) async fn split_at(&self, range: RangeId, at: &[u8]) -> Result<(), UpdateError> {
+        let has_space = self.check_space_for_split(range).await;
+        has_space.map_err(|problem| UpdateError::Refused(CatalogError::Refused(problem)))?;
         let view = self.catalog.borrow().clone();
         let boundary = view.range(range).and_then(|(keyspace, range)| {
             nearest_split_key(&keyspace.colocation_separator, &range.interval, at)

@@ -64,6 +64,10 @@ impl Inner {
         if !range.has_no_pending_move() || !neighbour.has_no_pending_move() || merge.is_held {
             return;
         }
+        // A replica that stores the ranges in different files copies one of them.
+        if let Err(reason) = self.check_space_for_copy(range.id) {
+            return self.abort_merge(group, merge.number, &reason);
+        }
         let is_mixed =
             keyspace.options.mode == Mode::Mixed && !is_planted(Bug::MergeWithDotsInFlight);
         if is_mixed

@@ -86,9 +86,9 @@ impl RequestKind {
     fn is_unimplemented(self, mode: Mode, level: &Level) -> bool {
         match self {
             RequestKind::History => mode == Mode::Eventual || level.is_eventual(),
-            RequestKind::DeletePrefix => level.is_eventual(),
             RequestKind::Update => mode == Mode::Strong,
-            RequestKind::Get
+            RequestKind::DeletePrefix
+            | RequestKind::Get
             | RequestKind::Scan
             | RequestKind::GetAt
             | RequestKind::ScanAt

@@ -17,6 +17,8 @@ mod converge;
 mod corrected_clocks;
 mod counter_ttl;
 mod cross_site;
+mod disk_space;
+mod eventual_prefixes;
 mod eventual_splits;
 mod eviction;
 mod explain;

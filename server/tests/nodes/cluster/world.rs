@@ -14,7 +14,7 @@ use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Resp
 use quorate_raft::{Environment, RaftNode, RaftNodeOptions, seed_thread};
 use quorate_server::start_gateway;
 use quorate_simulate::seeded_runtime;
-use quorate_storage::disk::{Disk, SimDisk};
+use quorate_storage::disk::{Disk, ReservedDisk, SimDisk};
 use quorate_storage::engine::{Engine, EngineOptions};
 use quorate_storage::log::{LogIdentity, LogOptions, NodeLog};
 use quorate_types::{ClientId, NodeId, Timestamp};
@@ -322,6 +322,7 @@ async fn start_node(
     let disk: Arc<dyn Disk> = Arc::new(disk);
     let dir = PathBuf::from(format!("/node{id}"));
     disk.create_dir_all(&dir).unwrap();
+    let disk = ReservedDisk::wrap(disk, &dir, &[], None);
     let identity = LogIdentity {
         cluster: [7; 16],
         node: id,

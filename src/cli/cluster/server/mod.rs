@@ -153,6 +153,9 @@ pub struct ServerArgs {
     /// Memory limit for the storage engine's tables [default: 128 MiB]
     #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     pub engine_memory_max_bytes: Option<u64>,
+    /// Free disk space below which the node takes no new data [default: a tenth of the disk, at most 1 GiB]
+    #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
+    pub disk_reserve: Option<u64>,
     /// Size above which a range is split, in keyspaces with `--split auto` [default: 256 MiB]
     #[arg(long, value_name = "BYTES", env = "QUORATE_RANGE_MAX_BYTES", value_parser = crate::cli::size::parse::<u64>)]
     pub range_max_bytes: Option<u64>,
@@ -370,6 +373,7 @@ impl ServerArgs {
                 .phi_max
                 .or(file.phi_max)
                 .unwrap_or(quorate_cluster::failure_detector::PHI_MAX_DEFAULT),
+            disk_reserve_bytes: self.disk_reserve.or(file.disk_reserve),
             engine_memory_max_bytes: self
                 .engine_memory_max_bytes
                 .or(file.engine_memory_max_bytes)

@@ -1,0 +1,60 @@
+//! Encrypts a position in a page token that its client must not read, with a key from the catalog.
+
+use bytes::Bytes;
+use quorate_cluster::access::change::with_session_key;
+use quorate_cluster::catalog::next_epoch;
+use quorate_types::RangeId;
+use tokio::time::Instant;
+
+use crate::gateway::Gateway;
+use crate::request::errors::GatewayError;
+use crate::request::opaque;
+
+/// The error of a node that cannot obtain the key. The client may retry.
+fn key_unavailable() -> GatewayError {
+    GatewayError::NoMajority {
+        range: RangeId::META,
+        missing: Vec::new(),
+    }
+}
+
+impl Gateway {
+    /// Fails with `NO_MAJORITY` if the cluster has no key yet and the catalog cannot be changed.
+    pub(crate) async fn encrypt_position(
+        &self,
+        position: &[u8],
+        deadline: Instant,
+    ) -> Result<Bytes, GatewayError> {
+        let catalog = self.node().catalog();
+        let mut secret = catalog.access().session_key().clone();
+        if secret.is_empty() {
+            // Earlier releases created the key only with the first password.
+            let random = self.random_bytes::<32>();
+            let updated = self.node().update_catalog(deadline, |base| {
+                Ok(with_session_key(next_epoch(base), &random))
+            });
+            let updated = updated.await.map_err(|_| key_unavailable())?;
+            secret = updated.access().session_key().clone();
+        }
+        Ok(opaque::encrypt(&secret, self.random_bytes(), position))
+    }
+
+    /// Fails with `PAGE_TOKEN_MISMATCH`, or with `NO_MAJORITY` if this node fails to learn the key.
+    pub(crate) async fn decrypt_position(
+        &self,
+        encrypted: &[u8],
+        deadline: Instant,
+    ) -> Result<Bytes, GatewayError> {
+        let mut catalog = self.node().catalog();
+        if catalog.access().session_key().is_empty() {
+            catalog = self.newest_or_local_catalog(deadline).await;
+        }
+        let secret = catalog.access().session_key();
+        if secret.is_empty() {
+            return Err(key_unavailable());
+        }
+        opaque::decrypt(secret, encrypted).ok_or(GatewayError::PageToken {
+            problem: "malformed token",
+        })
+    }
+}

@@ -1,0 +1,207 @@
+//! Full disks stop new data and nothing else, and deleted data returns its space.
+
+use std::time::Duration;
+
+use quorate_gateway::{GatewayError, Limits};
+use quorate_proto::v1::{self, pipeline_request::Request};
+use quorate_types::{Effect, NodeId, Reason};
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::eventual_prefixes::delete_prefix;
+use crate::cluster::world::{TIMEOUT, TestCluster, at_level, eventually, get, put, run_simulated};
+
+const MIB: u64 = 1 << 20;
+const VALUE_BYTES: usize = 120_000;
+
+/// Three nodes with disks of `capacity` bytes, and the keyspace `bulk`.
+async fn start(capacity: u64, mode: &str) -> TestCluster {
+    let world = TestCluster::with_nodes(3, Limits::default(), 3).await;
+    world
+        .disks
+        .iter()
+        .for_each(|disk| disk.set_capacity(capacity));
+    let options = v1::KeyspaceOptions {
+        mode: mode.to_owned(),
+        partitioning: "ordered".to_owned(),
+        history_ms: (mode != "eventual").then_some(10_000),
+        ..Default::default()
+    };
+    world.create("bulk", options).await;
+    sleep(Duration::from_secs(2)).await;
+    world
+}
+
+async fn write(world: &TestCluster, number: usize, level: &str) -> Result<(), GatewayError> {
+    let request = put(
+        "bulk",
+        &format!("key/{number:04}"),
+        &"v".repeat(VALUE_BYTES),
+    );
+    world
+        .request(number % 3, at_level(request, level))
+        .await
+        .map(drop)
+}
+
+/// Writes until the alarm stays. Returns the number of keys.
+async fn fill(world: &TestCluster, level: &str) -> u64 {
+    let (mut keys, mut refusals) = (0, 0);
+    while refusals < 10 {
+        match write(world, keys, level).await {
+            Ok(()) => (keys, refusals) = (keys + 1, 0),
+            Err(error) => {
+                assert_eq!(
+                    (error.reason(), error.effect()),
+                    (Some(Reason::DiskFull), Effect::None),
+                    "{error}"
+                );
+                refusals += 1;
+                sleep(Duration::from_secs(1)).await;
+            }
+        }
+    }
+    keys as u64
+}
+
+async fn await_space(world: &TestCluster) {
+    let has_space = |id| {
+        world
+            .nodes
+            .iter()
+            .all(|node| !node.is_disk_full(NodeId(id)))
+    };
+    eventually("the alarms clear", || (1..=3).all(has_space)).await;
+    for node in &world.nodes {
+        assert_eq!(node.problem(), None);
+    }
+}
+
+#[test]
+fn a_full_cluster_serves_reads_deletes_and_renewals_and_then_resumes() {
+    for (mode, level) in [
+        ("strong", "linearizable"),
+        ("mixed", "eventual"),
+        ("eventual", "eventual"),
+    ] {
+        run_simulated(async {
+            let world = start(40 * MIB, mode).await;
+            let (keyspace, id) = ("default".to_owned(), 7);
+            let grant = v1::LeaseGrantRequest {
+                keyspace: keyspace.clone(),
+                id,
+                ttl_ms: 600_000,
+                ..Default::default()
+            };
+            world.request(0, Request::LeaseGrant(grant)).await.unwrap();
+            let keys = fill(&world, level).await;
+            assert!(keys > 100, "{mode}: only {keys} keys fit");
+            let reports = world.nodes[0].reports(&Default::default()).await;
+            let mut nodes = reports.into_iter().filter_map(|(_, report)| report?.node);
+            assert!(nodes.any(|node| node.alarms == ["disk-full"]), "{mode}");
+            assert!(world.get(1, get("bulk", "key/0000")).await.found);
+            let renewal = v1::LeaseKeepAliveRequest {
+                keyspace,
+                ids: vec![id],
+            };
+            world
+                .request(2, Request::LeaseKeepAlive(renewal))
+                .await
+                .unwrap();
+            let split = v1::SplitRangeRequest {
+                keyspace: "bulk".to_owned(),
+                key: "key/0050".into(),
+            };
+            let split = world.gateways[0]
+                .split_range(&split, Instant::now() + TIMEOUT)
+                .await;
+            assert_eq!(split.is_err(), mode == "eventual", "{split:?}");
+            sleep(Duration::from_secs(3)).await;
+
+            assert_eq!(delete_prefix(&world, "bulk", "key/", level).await, keys);
+            sleep(Duration::from_secs(20)).await;
+            await_space(&world).await;
+            write(&world, 0, level).await.unwrap();
+        });
+    }
+}
+
+#[test]
+fn a_majority_continues_without_a_disk_that_another_program_has_filled() {
+    for (mode, level) in [("strong", "linearizable"), ("eventual", "eventual")] {
+        run_simulated(async {
+            let world = start(64 * MIB, mode).await;
+            let full = world.leader("bulk", "key/").await;
+            world.disks[full].leave_free(0);
+            sleep(Duration::from_secs(1)).await;
+            for number in 0..100 {
+                write(&world, number, level).await.unwrap();
+            }
+            assert!(world.get(full, get("bulk", "key/0099")).await.found);
+            assert!(world.nodes[full].is_disk_bypassed());
+
+            world.disks[full].leave_free(u64::MAX);
+            await_space(&world).await;
+            let stored = || world.nodes[full].engine().size_bytes();
+            eventually("the node catches up", || {
+                stored() > 100 * VALUE_BYTES as u64
+            })
+            .await;
+        });
+    }
+}
+
+#[test]
+fn a_snapshot_waits_for_space() {
+    run_simulated(async {
+        let world = start(40 * MIB, "strong").await;
+        let lagging = (world.leader("bulk", "key/").await + 1) % 3;
+        world.isolate(lagging);
+        for number in (0..90).filter(|number| number % 3 != lagging) {
+            write(&world, number, "linearizable").await.unwrap();
+        }
+        // Full nodes purge the entries that the third one needs.
+        sleep(Duration::from_secs(10)).await;
+        world.disks.iter().for_each(|disk| disk.leave_free(4 * MIB));
+        sleep(Duration::from_secs(10)).await;
+        world.network.heal();
+        sleep(Duration::from_secs(10)).await;
+        let stored = || world.nodes[lagging].engine().size_bytes();
+        assert!(stored() < MIB);
+        world
+            .disks
+            .iter()
+            .for_each(|disk| disk.leave_free(u64::MAX));
+        eventually("the node catches up", || stored() > 60 * VALUE_BYTES as u64).await;
+        await_space(&world).await;
+    });
+}
+
+#[test]
+fn a_quiet_node_returns_the_space_of_deleted_keys() {
+    for (mode, level) in [("strong", "linearizable"), ("eventual", "eventual")] {
+        run_simulated(async {
+            let world = start(128 * MIB, mode).await;
+            for number in 0..100 {
+                write(&world, number, level).await.unwrap();
+            }
+            sleep(Duration::from_secs(10)).await;
+            delete_prefix(&world, "bulk", "key/", level).await;
+            sleep(Duration::from_secs(80)).await;
+            for (node, disk) in world.nodes.iter().zip(&world.disks) {
+                let status = node.local_report(false, "").await.node.unwrap();
+                assert!(
+                    status.engine_bytes < 3 * MIB && status.log_bytes <= 6 * MIB,
+                    "{status:?}"
+                );
+                let reported = status.engine_bytes
+                    + status.log_bytes
+                    + node.engine().space().unwrap().ballast_bytes;
+                assert!(
+                    reported.abs_diff(disk.used_bytes()) < MIB / 8,
+                    "{} and {status:?}",
+                    disk.used_bytes()
+                );
+            }
+        });
+    }
+}
