@@ -267,3 +267,27 @@ fn misplaced_record_is_rejected() {
         assert_eq!(log.group(1).read(2..3, 1000).unwrap().len(), 1);
     });
 }
+
+#[test]
+fn a_lost_batch_is_detected_even_if_a_seal_remains_in_its_place() {
+    simulate(async {
+        let disk = SimDisk::new();
+        let log = open(&disk, options()).unwrap();
+        append(&log.group(1), vec![entry(1, 1, "sealed")])
+            .await
+            .unwrap();
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        disk.lose_sync_after("", 0);
+        append(&log.group(1), vec![entry(1, 2, "lost")])
+            .await
+            .unwrap();
+        append(&log.group(1), vec![entry(1, 3, "stored")])
+            .await
+            .unwrap();
+        let reopened = open(&disk.power_cut(0), options());
+        assert!(
+            matches!(reopened, Err(LogError::Corrupt { .. })),
+            "{reopened:?}"
+        );
+    });
+}

@@ -58,7 +58,11 @@ pub enum Fault {
     PowerFails(Node, u64),
     /// A disk's syncs fail until its node restarts.
     SyncFails(Node),
-    /// A disk is full until its node restarts.
+    /// Another program fills the disks of the nodes whose bit is set, except for this percentage.
+    FillDisks(u64, u64),
+    /// After this many syncs of a node's log or engine, the writes of one are lost. The node later loses power.
+    LoseSync(Node, Part, u64),
+    /// All writes to a disk fail with `ENOSPC` until its node restarts, although it reports free space.
     DiskFull(Node),
     /// A disk's syncs take this many microseconds.
     SlowDisk(Node, u64),
@@ -181,7 +185,10 @@ impl Fault {
     pub(crate) const fn corrupts_data(self) -> bool {
         matches!(
             self,
-            Fault::FlipBits(..) | Fault::LoseNode(_) | Fault::MisdirectWrite(..)
+            Fault::FlipBits(..)
+                | Fault::LoseNode(_)
+                | Fault::MisdirectWrite(..)
+                | Fault::LoseSync(..)
         )
     }
 }
@@ -420,6 +427,14 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
             };
             world.disk(at(node)).inject(fault);
         }
+        Fault::FillDisks(bits, percent) => {
+            world
+                .fill_disks(&sides(bits).0, percent, planned.duration)
+                .await
+        }
+        Fault::LoseSync(node, part, syncs) if world.mark_corrupt(at(node)) => {
+            crate::disk_faults::lose_sync(&world, at(node), part, syncs, planned.duration).await;
+        }
         Fault::FlipBits(node, part, bits) if world.mark_corrupt(at(node)) => {
             world.kill(at(node));
             world.flip_bits(at(node), part, bits);
@@ -433,7 +448,7 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
             world.cut_power(at(node));
             world.restart_after(at(node), planned.duration);
         }
-        Fault::FlipBits(..) | Fault::MisdirectWrite(..) => {}
+        Fault::FlipBits(..) | Fault::MisdirectWrite(..) | Fault::LoseSync(..) => {}
         Fault::Move { range, from, to } => world.begin_move(range, from, to).await,
         Fault::SplitRange { keyspace, key } => world.begin_split(keyspace, key).await,
         Fault::MergeRange { keyspace, boundary } => world.begin_merge(keyspace, boundary).await,
@@ -566,6 +581,12 @@ impl Fault {
                 )
             }
             Fault::SyncFails(node) => format!("node {}'s syncs fail", name(node)),
+            Fault::FillDisks(bits, percent) => {
+                format!("the disks of nodes {:?} have {percent} % free", names(bits))
+            }
+            Fault::LoseSync(node, part, _) => {
+                format!("node {}'s {} loses a synced write", name(node), part.dir())
+            }
             Fault::DiskFull(node) => format!("node {}'s disk is full", name(node)),
             Fault::SlowDisk(node, micros) => {
                 format!("node {}'s syncs take {micros} us", name(node))

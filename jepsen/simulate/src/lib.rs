@@ -13,6 +13,7 @@
 
 mod client_network;
 mod concurrent_faults;
+mod disk_faults;
 mod faults;
 mod final_checks;
 mod ground_truth;

@@ -164,6 +164,7 @@ impl World {
             // A node refuses clients while its clock is wrong.
             self.set_clock_offset(at, 0);
             self.disk(at).clear_faults();
+            self.free_disk(at);
             if self.disk(at).is_powered_off() {
                 self.cut_power(at);
             }

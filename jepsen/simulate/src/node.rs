@@ -15,7 +15,7 @@ use quorate_proto::internal::CatalogNode;
 use quorate_proto::v1::{pipeline_request::Request, pipeline_response::Response};
 use quorate_raft::{Environment, RaftNode, RaftNodeOptions};
 use quorate_server::start_gateway;
-use quorate_storage::disk::{Disk, SimDisk};
+use quorate_storage::disk::{Disk, ReservedDisk, SimDisk};
 use quorate_storage::engine::{DeltaOptions, Engine, EngineOptions};
 use quorate_storage::log::{LogIdentity, LogOptions, NodeLog};
 use quorate_types::{ClientId, NodeId, Timestamp, chain};
@@ -100,6 +100,7 @@ impl NodeSettings {
         let id = node_id(at);
         let dir = PathBuf::from(format!("/node{id}"));
         disk.create_dir_all(&dir).map_err(|error| chain(&error))?;
+        let disk = ReservedDisk::wrap(disk, &dir, &[], None);
         let (log, engine) = self.storage(&disk, &dir, id)?;
         let seed = self.seed.wrapping_mul(31).wrapping_add(id.0) ^ incarnation << 48;
         let seams = Environment {
@@ -145,6 +146,7 @@ impl NodeSettings {
         let options = EngineOptions {
             files: 1,
             cache_bytes: 1 << 20,
+            reclaim_bytes_min: 16 << 10,
             memory_bytes_max: self.memory_bytes,
             flush_interval: self.flush_interval,
             // Replicas then compare both ways to flush.

@@ -12,7 +12,7 @@ use quorate_types::planted::Bugs;
 use crate::faults::{Fault, KINDS, Kind, ScheduledFault};
 use crate::settings::{Setting, Settings};
 use crate::workload::Workload;
-use crate::{concurrent_faults, lasting_faults, wrong_clocks};
+use crate::{concurrent_faults, disk_faults, lasting_faults, wrong_clocks};
 
 /// Inclusive bounds of the counts that a seed chooses.
 pub(crate) const NODES: (u64, u64) = (3, 7);
@@ -281,6 +281,7 @@ impl Plan {
         }
         generated.extend(wrong_clocks::plan(seed, options.family, generated.len()));
         generated.extend(crate::replication::plan(seed, options.family, &generated));
+        generated.extend(disk_faults::plan(seed, options.family, generated.len()));
         let faults = match &options.only {
             Some(only) => chosen(&generated, only),
             None => {

@@ -136,6 +136,9 @@ impl World {
         let member = || {
             let disk = SimDisk::new();
             disk.set_sync_latency(plan.settings.sync_latency);
+            if let Some(bytes) = plan.disk_capacity() {
+                disk.set_capacity(bytes);
+            }
             disk.lie_about_sync(plan.planted.has(Bug::LyingSyncs));
             Mutex::new(Member {
                 disk,
@@ -480,6 +483,7 @@ impl World {
         loop {
             tokio::time::sleep(REAP_INTERVAL).await;
             for at in self.all().filter(|at| self.has_failed(*at)) {
+                self.check_survives_full_disk(at);
                 self.kill(at);
                 // Do not restart a node that has read corrupt data.
                 if !self.is_corrupt(at) {
@@ -641,6 +645,7 @@ impl World {
         for at in self.all() {
             let disk = self.disk(at);
             disk.clear_faults();
+            self.free_disk(at);
             disk.set_sync_latency(self.plan.settings.sync_latency);
             if disk.is_powered_off() {
                 self.cut_power(at);

@@ -198,6 +198,10 @@ fn walk_segment(
                 end.batches += 1;
             }
             ScanResult::Seal(header) if expected.is_some() && header.follows(&end.link) => {
+                // If the disk lost the batch that overwrote this seal, the log does not end here.
+                if reader.has_later_batch(offset + SECTOR_BYTES, end.link.sequence + 1)? {
+                    return corrupt(end.segment, end.offset, missing_batch);
+                }
                 return Ok(());
             }
             ScanResult::Batch(header) | ScanResult::Seal(header)

@@ -81,6 +81,8 @@ pub(super) struct Content {
     live: Vec<u8>,
     durable: Vec<u8>,
     unsynced: Vec<FileChange>,
+    /// Synced changes that are lost once later ones are synced.
+    withheld: Vec<FileChange>,
     pub(super) allocation: Allocation,
 }
 
@@ -118,7 +120,16 @@ impl Content {
         self.unsynced.push(change);
     }
 
+    /// Acts like a sync, unless later changes are synced before the power fails. These are then lost.
+    pub(super) fn withhold_unsynced(&mut self) {
+        self.withheld = std::mem::take(&mut self.unsynced);
+        resize(&mut self.durable, self.live.len());
+    }
+
     pub(super) fn sync(&mut self) {
+        if !self.unsynced.is_empty() {
+            self.withheld.clear();
+        }
         for change in self.unsynced.drain(..) {
             change.apply(&mut self.durable);
         }
@@ -142,6 +153,9 @@ impl Content {
 
     /// Simulates a power failure, which keeps all, none or some of the unsynced changes.
     pub(super) fn power_cut(&mut self, rng: &mut SeededRng) {
+        for change in self.withheld.drain(..) {
+            change.apply(&mut self.durable);
+        }
         match rng.below(10) {
             0 => self.sync(),
             1..=3 => {}

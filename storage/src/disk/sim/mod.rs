@@ -89,6 +89,8 @@ pub struct SimCounts {
     pub bytes_filled: u64,
     /// Successful file syncs.
     pub syncs: u64,
+    /// Those of them that [`SimDisk::lose_sync_after`] has affected.
+    pub lost_syncs: u64,
     /// Mutating operations, including syncs.
     pub operations: u64,
 }
@@ -114,6 +116,8 @@ struct State {
     lies_about_sync: bool,
     /// Number of honest file syncs before one is falsely acknowledged.
     lie_after: Option<u64>,
+    /// See [`SimDisk::lose_sync_after`].
+    lost_sync: Option<(String, u64)>,
     misdirection: Option<Misdirection>,
     /// The file that received a misdirected write. The power fails before it is synced.
     misdirected_file: Option<u64>,
@@ -255,6 +259,12 @@ impl SimDisk {
     /// writeback.
     pub fn lie_once_after(&self, syncs: u64) {
         self.shared.lock().lie_after = Some(syncs);
+    }
+
+    /// After `syncs` more syncs of the files whose path contains `path_contains`, the writes of the next one are lost,
+    /// provided that later writes to its file are synced. No program could detect the loss of a file's last writes.
+    pub fn lose_sync_after(&self, path_contains: &str, syncs: u64) {
+        self.shared.lock().lost_sync = Some((path_contains.to_owned(), syncs));
     }
 
     /// Makes the current state durable. All later writes, even if synced, are lost together at the
@@ -410,6 +420,16 @@ impl State {
             }
             None => false,
         }
+    }
+
+    /// Counts a file sync, and returns whether it is the one of [`SimDisk::lose_sync_after`].
+    fn should_withhold_sync(&mut self, path: &Path) -> bool {
+        let due = self.lost_sync.take_if(|(part, left)| {
+            path.to_string_lossy().contains(part.as_str())
+                && std::mem::replace(left, left.saturating_sub(1)) == 0
+        });
+        self.counts.lost_syncs += u64::from(due.is_some());
+        due.is_some()
     }
 
     /// Returns the actual offset of a write aimed at `start`, after any misdirection.
@@ -703,10 +723,12 @@ impl DiskFile for SimFile {
         }
         let lies = state.lies_about_sync;
         let loses = state.should_lose_sync();
+        let withholds = state.should_withhold_sync(&self.path);
         let content = state.content(self.number)?;
         match (loses, lies) {
             (true, _) => content.lose_unsynced(),
             (false, true) => {}
+            (false, false) if withholds => content.withhold_unsynced(),
             (false, false) => content.sync(),
         }
         state.counts.syncs += 1;

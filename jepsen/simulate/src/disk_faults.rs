@@ -1,0 +1,135 @@
+//! Finite disks that another program fills, and disks that lose a synced write.
+
+use std::time::Duration;
+
+use quorate_storage::disk::sim::SeededRng;
+use quorate_types::chain;
+
+use crate::faults::{Fault, Part, ScheduledFault};
+use crate::node::{Process, node_id};
+use crate::plan::{Family, Plan, TIME_DEFAULT, one_of};
+use crate::situations::Situation;
+use crate::workload::Workload;
+use crate::world::{SharedWorld, World};
+
+/// A finite disk has space for this many WAL segments, which leaves one for a quarter of the ballast.
+const CAPACITY_SEGMENTS: u64 = 32;
+const CAPACITY_BYTES_MIN: u64 = 8 << 20;
+/// Disks are unlimited in runs with larger values, because the ballast would take too much memory.
+const VALUE_BYTES_MAX: u64 = 4 << 10;
+/// The free space that a fault leaves, in percent: none, part of the reserve, and barely more than the reserve.
+const FREE_PERCENTS: [u64; 4] = [0, 0, 15, 26];
+
+/// Plans these faults with a separate RNG, numbered from `first`.
+pub(crate) fn plan(seed: u64, family: Family, first: usize) -> Vec<ScheduledFault> {
+    let mut rng = SeededRng::new(seed ^ 0xd15c);
+    let (finite_percent, loss_percent) = match family {
+        Family::Disks => (70, 30),
+        Family::All => (25, 8),
+        _ => (0, 0),
+    };
+    let mut faults = Vec::new();
+    if rng.percent(finite_percent) {
+        for _ in 0..=rng.below(3) {
+            let choices = [u64::MAX, 1 << rng.below(3), rng.next_u64()];
+            faults.push(Fault::FillDisks(
+                one_of(&mut rng, &choices),
+                one_of(&mut rng, &FREE_PERCENTS),
+            ));
+        }
+    }
+    if rng.percent(loss_percent) {
+        let part = one_of(&mut rng, &[Part::Log, Part::Engine]);
+        faults.push(Fault::LoseSync(rng.next_u64(), part, rng.below(9)));
+    }
+    let planned = (first..).zip(faults).map(|(number, fault)| ScheduledFault {
+        number,
+        at: Duration::from_micros(rng.below(TIME_DEFAULT.as_micros() as u64)),
+        duration: Duration::from_millis(500 + rng.below(3_000)),
+        fault,
+    });
+    planned.collect()
+}
+
+impl Plan {
+    /// The capacity of each disk, or `None` if disks are unlimited.
+    pub(crate) fn disk_capacity(&self) -> Option<u64> {
+        let fills = self
+            .faults
+            .iter()
+            .any(|it| matches!(it.fault, Fault::FillDisks(..)));
+        let is_large = self.workloads.contains(&Workload::LargeValues)
+            && self.settings.value_max_bytes > VALUE_BYTES_MAX;
+        let segment_bytes = self.settings.segment_bytes.max(self.segment_bytes_min());
+        (fills && !is_large).then(|| (CAPACITY_SEGMENTS * segment_bytes).max(CAPACITY_BYTES_MIN))
+    }
+}
+
+/// See [`Fault::LoseSync`].
+pub(crate) async fn lose_sync(
+    world: &SharedWorld,
+    at: usize,
+    part: Part,
+    syncs: u64,
+    duration: Duration,
+) {
+    world
+        .disk(at)
+        .lose_sync_after(&format!("/{}/", part.dir()), syncs);
+    tokio::time::sleep(duration).await;
+    world.reach_if(
+        world.disk(at).counts().lost_syncs > 0,
+        Situation::SyncedWriteLost,
+    );
+    world.cut_power(at);
+    world.restart_after(at, Duration::ZERO);
+}
+
+impl World {
+    /// See [`Fault::FillDisks`].
+    pub(crate) async fn fill_disks(&self, nodes: &[usize], free_percent: u64, duration: Duration) {
+        let free_bytes = self.plan.disk_capacity().unwrap_or(0) * free_percent / 100;
+        nodes
+            .iter()
+            .for_each(|at| self.disk(*at).leave_free(free_bytes));
+        tokio::time::sleep(duration).await;
+        for at in nodes {
+            if let Some(Process { raft, .. }) = self.process(*at) {
+                self.reach_if(raft.is_disk_full(node_id(*at)), Situation::DiskFull);
+                self.reach_if(raft.is_disk_bypassed(), Situation::FullDiskBypassed);
+            }
+            self.free_disk(*at);
+        }
+    }
+
+    /// Returns the space that a fault has taken.
+    pub(crate) fn free_disk(&self, at: usize) {
+        if self.plan.disk_capacity().is_some() {
+            self.disk(at).leave_free(u64::MAX);
+            self.change_truth(|_| ());
+        }
+    }
+
+    /// Reports a node that has stopped for lack of space, unless the plan makes all its writes fail.
+    pub(crate) fn check_survives_full_disk(&self, at: usize) {
+        let injects_errors = self
+            .plan
+            .faults
+            .iter()
+            .any(|it| matches!(it.fault, Fault::DiskFull(_)));
+        let Some(Process { raft, .. }) = self.process(at).filter(|_| !injects_errors) else {
+            return;
+        };
+        let errors = [
+            raft.log().failed().map(|it| chain(&*it)),
+            raft.engine().failed().map(|it| chain(&*it)),
+        ];
+        for error in errors
+            .into_iter()
+            .flatten()
+            .filter(|it| it.contains("os error 28"))
+        {
+            self.report_violation(format!("full disk: node {} stopped: {error}", node_id(at)));
+        }
+    }
+}
