@@ -9,10 +9,8 @@ use quorate_proto::v1::{
     self, expect, operation, pipeline_request::Request, pipeline_response::Response,
 };
 use quorate_types::boxed_future;
-use tokio::time::Instant;
 use tonic::Code;
 
-use crate::access::Principal;
 use crate::gateway::Gateway;
 use crate::keyring::SealingKey;
 use crate::request::context::Context;
@@ -24,23 +22,6 @@ use crate::request::secret_marks::{is_secret, marks};
 use crate::request::validate;
 
 impl Gateway {
-    /// Lists the encryption keys of all nodes, and of the keyspaces in which the caller has a grant.
-    ///
-    /// # Errors
-    ///
-    /// The meta range does not respond, or the cluster has not finished its upgrade.
-    #[boxed_future]
-    pub async fn secret_keys(
-        &self,
-        principal: &Principal,
-        deadline: Instant,
-    ) -> Result<v1::SecretKeysResponse, GatewayError> {
-        let mut keys = self.keyring().survey(deadline).await?;
-        keys.keyspaces
-            .retain(|it| self.has_any_grant(principal, &it.keyspace, &[]));
-        Ok(keys)
-    }
-
     /// Whether a request from a client must pass through [`Gateway::seal_request`].
     ///
     /// # Errors

@@ -200,6 +200,23 @@ impl Gateway {
         Ok(listed)
     }
 
+    /// Lists the encryption keys of all nodes, and of the keyspaces in which the caller has a grant.
+    ///
+    /// # Errors
+    ///
+    /// The meta range does not respond, or the cluster has not finished its upgrade.
+    #[quorate_types::boxed_future]
+    pub async fn secret_keys(
+        &self,
+        principal: &Principal,
+        deadline: Instant,
+    ) -> Result<v1::SecretKeysResponse, GatewayError> {
+        let mut keys = self.keyring().survey(deadline).await?;
+        keys.keyspaces
+            .retain(|it| self.has_any_grant(principal, &it.keyspace, &[]));
+        Ok(keys)
+    }
+
     pub(crate) async fn change_catalog(
         &self,
         deadline: Instant,

@@ -41,10 +41,7 @@ async fn console_shows_rollout_instances_and_drift() {
     browser.screenshot("rollout-baking");
     let report = serde_json::json!({"detail": MARKUP}).to_string();
     client
-        .put(
-            format!(".quorate/config/prefix/app/instance/{MARKUP}"),
-            report,
-        )
+        .put(".quorate/config/prefix/app/instance/<img src=x>", report)
         .await
         .unwrap();
     fleet.crash_bad_version();

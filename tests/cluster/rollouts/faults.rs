@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use quorate_client::config::RolloutState::{Baking, Completed, RolledBack};
+use quorate_client::config::RolloutState::{Baking, Completed, RolledBack, Updating};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
@@ -124,4 +124,38 @@ async fn rollout_survives_a_split_and_a_restart_and_notices_a_killed_instance() 
     fleet.wait_for_step(1, 1).await;
     apply(&cluster, 0, "version: good", "--stages 1 --bake 100ms").await;
     fleet.wait_for_starts("old good", 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_new_driver_continues_the_stage_timeout() {
+    let mut cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let (config, dir) = (client.config("app").unwrap(), ".quorate/config/prefix/app");
+    client
+        .put(
+            format!("{dir}/instance/hung"),
+            r#"{"round": 1, "healthy": true}"#,
+        )
+        .await
+        .unwrap();
+    apply(
+        &cluster,
+        0,
+        "version: new",
+        "--stages 1 --stage-timeout 1h --detach",
+    )
+    .await;
+    wait_for_state(&config, Updating).await;
+    // The stage began long ago.
+    let mut record = serde_json::json!(config.rollout().await.unwrap());
+    record["progress_ms"] = 1.into();
+    client
+        .put(format!("{dir}/rollout"), record.to_string())
+        .await
+        .unwrap();
+    cluster.node(1).kill();
+    cluster.node(1).start();
+    let summary = wait_for_state(&config, RolledBack).await;
+    assert!(summary.contains("hung did not respond"), "{summary}");
 }

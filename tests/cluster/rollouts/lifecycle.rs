@@ -198,7 +198,7 @@ async fn rollout_commits_with_the_permissions_of_its_author() {
     );
     for (version, expected) in [
         ("good", "completed as step 1"),
-        ("bad", "the command failed"),
+        ("bad", "rolled back in stage 1 of 1: instance"),
         ("slow", "updating"),
     ] {
         write("a.yaml", &format!("version: {version}"));

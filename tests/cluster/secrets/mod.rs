@@ -230,7 +230,9 @@ async fn a_secret_is_in_no_data_directory_backup_or_log() {
         }
     }
     roll_out(&cluster).await;
-    cluster.expect_line(0, "config rollback app 1").await;
+    cluster
+        .expect_line(0, "config rollback app 1 --secrets")
+        .await;
 
     cluster
         .expect_line(0, &format!("backup create {dir}/backup"))

@@ -24,6 +24,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "planted_bugs",
             "metrics",
             "state",
+            "keyring",
             "gateway",
             "routing",
             "strong",

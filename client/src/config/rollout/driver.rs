@@ -275,8 +275,8 @@ impl RolloutDriver {
             .min(RECOVERY_TIME / 2);
         timers.observe(rollout, members, elapsed);
         let mut next = machine::advance(rollout, members, timers);
-        let has_progressed = next.state != RolloutState::Baking
-            && timers.waited.is_zero()
+        let has_progressed = timers.has_new_response()
+            && next.state == RolloutState::Updating
             && recorded > RECOVERY_TIME;
         if next.state != rollout.state || has_progressed {
             next.progress_ms = now_ms;

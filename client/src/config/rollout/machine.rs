@@ -29,7 +29,7 @@ pub(super) struct Timers {
     phase: (u64, u64, RolloutState),
     responded: BTreeSet<String>,
     /// The time since the last progress.
-    pub waited: Duration,
+    waited: Duration,
     /// The time for which this driver has observed the phase.
     observed: Duration,
     /// The time for which the new version has been seen running.
@@ -42,6 +42,10 @@ impl Timers {
         let mut timers = Timers::default();
         timers.observe(rollout, members, Duration::ZERO);
         Timers { waited, ..timers }
+    }
+
+    pub(super) fn has_new_response(&self) -> bool {
+        self.waited.is_zero() && !self.responded.is_empty()
     }
 
     /// Accounts for the time since the previous observation.
@@ -114,7 +118,7 @@ impl<'a> View<'a> {
     /// The instances that count, and run the new version.
     fn witnesses(&self) -> impl Iterator<Item = (&'a String, &'a Member)> {
         self.selected()
-            .filter(|(name, it)| self.counts(name) && self.has_responded(it))
+            .filter(|(name, it)| self.counts(name) && self.has_responded(it) && it.report.healthy)
     }
 
     fn lagging(&self) -> Option<&'a String> {
@@ -157,6 +161,11 @@ impl<'a> View<'a> {
         let mut next = self.rollout.clone();
         for (name, member) in added {
             next.selected.push(String::clone(name));
+            if !next.tested.contains(&member.cohort) {
+                next.canaries
+                    .entry(member.cohort)
+                    .or_insert_with(|| String::clone(name));
+            }
             next.exempt
                 .extend((!member.report.healthy).then(|| String::clone(name)));
         }
@@ -247,12 +256,28 @@ pub(super) fn advance(rollout: &Rollout, members: &Members, timers: &Timers) -> 
     let is_running = |name: &String| members.get(name).is_some_and(|it| !it.report.stopped);
     current.selected.retain(is_running);
     current.exempt.retain(is_running);
-    current.tested.extend(
-        View::new(rollout, members)
-            .witnesses()
-            .map(|(_, it)| it.cohort),
-    );
+    let witnesses: BTreeMap<_, _> = View::new(rollout, members).witnesses().collect();
+    current
+        .tested
+        .extend(witnesses.values().map(|it| it.cohort));
+    current.canaries.retain(|cohort, name| {
+        current
+            .tested
+            .extend(witnesses.get(&*name).map(|_| *cohort));
+        is_running(name) && !current.tested.contains(cohort)
+    });
     let view = View::new(&current, members);
+    let is_failing =
+        |(_, it): (&String, &Member)| it.report.rollout == current.id && !it.report.healthy;
+    if !view.has_healthy
+        && view.selected().all(is_failing)
+        && let Some((name, it)) = view.selected().next()
+    {
+        return current.rolled_back(format!(
+            "no instance works with either version; instance {name} failed: {}",
+            it.report.detail
+        ));
+    }
     let lagging = view.lagging();
     let next = match current.state {
         RolloutState::Checking if lagging.is_none() => view.next_stage(timers),
@@ -389,6 +414,11 @@ mod tests {
 
     #[test]
     fn a_rollout_can_repair_a_fleet() {
+        let broken = run(3, |_, _, _, it| {
+            it.report.healthy = false;
+            true
+        });
+        assert!(broken.starts_with("[1] rolled back in stage 1"), "{broken}");
         let outcome = run(3, |_, _, _, it| {
             it.report.healthy = it.report.rollout != 0;
             true
@@ -428,6 +458,11 @@ mod tests {
 
     #[test]
     fn each_cohort_has_a_canary() {
+        let moving = run(9, |_, _, _, it| {
+            it.cohort = u32::from(it.report.rollout != 0);
+            true
+        });
+        assert_eq!(moving, "[1, 9] completed as step 2");
         let outcome = run(9, |_, _, index, it| {
             it.cohort = u32::from(index > 3);
             it.report.healthy = it.cohort == 0 || it.report.rollout == 0;

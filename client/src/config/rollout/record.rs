@@ -1,6 +1,6 @@
 //! The stored record of a rollout, and its options. No I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -178,6 +178,9 @@ pub struct Rollout {
     /// The cohorts of which an instance has run the new version.
     #[serde(default)]
     pub(super) tested: BTreeSet<u32>,
+    /// For other cohorts, an instance that was selected from it. The new version may move it to another cohort.
+    #[serde(default)]
+    pub(super) canaries: BTreeMap<u32, String>,
     /// When the driver last saw progress, by its clock, so that its successor continues the stage timeout.
     #[serde(default)]
     pub(super) progress_ms: u64,
@@ -203,6 +206,7 @@ impl Rollout {
             selected: Vec::new(),
             exempt: BTreeSet::new(),
             tested: BTreeSet::new(),
+            canaries: BTreeMap::new(),
             ..self.clone()
         }
     }
