@@ -258,6 +258,11 @@ impl Calls {
         }
     }
 
+    /// Records that a peer is running. [`Calls::transfer`] waits longer only for such a peer.
+    pub fn record_heartbeat(&self, from: NodeId) {
+        self.probes.lock().record_heartbeat(from);
+    }
+
     /// Fails all calls to a peer whose connection broke.
     pub fn fail_pending(&self, peer: NodeId, class: Class) {
         let mut pending = self.pending.lock();

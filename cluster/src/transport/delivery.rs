@@ -13,12 +13,17 @@ use super::Class;
 
 /// A request that has been in transit for this long times out anyway.
 pub(super) const TRANSIT_MAX: Duration = Duration::from_secs(600);
+/// A peer that has sent no heartbeat for this long is not just slow to receive.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// Minimum time between two probes on a connection.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The probes of all connections.
 #[derive(Debug, Default)]
-pub(super) struct Probes(HashMap<(NodeId, Class), ConnectionProbes>);
+pub(super) struct Probes {
+    connections: HashMap<(NodeId, Class), ConnectionProbes>,
+    last_heartbeats: HashMap<NodeId, Instant>,
+}
 
 #[derive(Debug, Default)]
 struct ConnectionProbes {
@@ -29,16 +34,24 @@ struct ConnectionProbes {
 }
 
 impl Probes {
+    pub(super) fn record_heartbeat(&mut self, from: NodeId) {
+        self.last_heartbeats.insert(from, Instant::now());
+    }
+
     /// Whether a message that was sent at `sent_at` may still be in transit.
     pub(super) fn may_be_in_transit(&self, to: NodeId, class: Class, sent_at: Instant) -> bool {
-        self.0
-            .get(&(to, class))
-            .is_none_or(|it| it.delivered_before <= Some(sent_at))
+        self.last_heartbeats
+            .get(&to)
+            .is_some_and(|at| at.elapsed() < SILENCE_MAX)
+            && self
+                .connections
+                .get(&(to, class))
+                .is_none_or(|it| it.delivered_before <= Some(sent_at))
     }
 
     /// Records a probe with call ID `id`, unless there is a recent one. Returns whether to send it.
     pub(super) fn begin(&mut self, to: NodeId, class: Class, id: u64) -> bool {
-        let outstanding = &mut self.0.entry((to, class)).or_default().outstanding;
+        let outstanding = &mut self.connections.entry((to, class)).or_default().outstanding;
         let is_due = outstanding
             .values()
             .next_back()
@@ -53,7 +66,7 @@ impl Probes {
     /// Records a response, if it belongs to a probe.
     pub(super) fn complete(&mut self, from: NodeId, id: u64) {
         for class in [Class::Consensus, Class::Bulk] {
-            if let Some(probes) = self.0.get_mut(&(from, class))
+            if let Some(probes) = self.connections.get_mut(&(from, class))
                 && let Some(sent_at) = probes.outstanding.remove(&id)
             {
                 probes.outstanding.retain(|_, at| *at > sent_at);

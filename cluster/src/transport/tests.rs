@@ -44,9 +44,10 @@ async fn a_transfer_times_out_only_after_it_has_left_the_queue() {
     let queue = Arc::new(Queue::default());
     let calls = Arc::new(Calls::new(queue.clone(), 1));
     let responses = calls.clone();
-    tokio::spawn(async move {
+    let peer = tokio::spawn(async move {
         loop {
             sleep(Duration::from_millis(1)).await;
+            responses.record_heartbeat(PEER);
             let next = queue.0.lock().pop_front();
             if let Some(next) = next.filter(|it| it.group != IGNORED) {
                 sleep(TIMEOUT * u32::from(next.group != NODE.0)).await;
@@ -69,6 +70,12 @@ async fn a_transfer_times_out_only_after_it_has_left_the_queue() {
     let started = Instant::now();
     assert_eq!(send(IGNORED).await, Err(CallError::TimedOut));
     assert_eq!(started.elapsed(), TIMEOUT);
+
+    peer.abort();
+    assert_eq!(
+        timeout(TIMEOUT * 3, send(1)).await,
+        Ok(Err(CallError::TimedOut))
+    );
 }
 
 #[tokio::test]

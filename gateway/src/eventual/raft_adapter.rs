@@ -647,7 +647,7 @@ impl PeerRequestHandler {
         request
             .generation
             .is_none_or(|generation| match request.request {
-                // The log orders these, whoever the primaries are.
+                // The log orders these, regardless of the primaries.
                 Some(Request::Decide(_) | Request::Ladder(_)) => true,
                 Some(Request::TreeRoot(_)) => generation == catalog.moves(range).generation,
                 Some(_) | None => catalog.accepts_generation(range, from, generation),

@@ -614,6 +614,7 @@ impl Inner {
         }
         let was_heard = self.inbound.is_alive(from);
         self.inbound.reports.record(from, heartbeat);
+        self.calls.record_heartbeat(from);
         if self.inbound.record_heartbeat(from) {
             tracing::info!(peer = %from, "peer heartbeats resumed");
             metrics::counter!("quorate_peer_returns_total", "peer" => from.to_string())

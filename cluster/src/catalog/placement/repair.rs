@@ -8,6 +8,7 @@ use super::{Placement, PlannedMove, all_ranges, can_rebalance, is_busy};
 use crate::catalog::CatalogView;
 use crate::catalog::dead_nodes::may_skip_fill;
 use crate::catalog::moves::{NO_NODE, is_pending};
+use crate::catalog::version::REPLICATION_VERSION;
 
 impl CatalogView {
     /// Whether a draining node's replica can be removed instead of moved.
@@ -34,7 +35,11 @@ impl Placement<'_> {
                 .filter(|it| !view.is_dead(**it))
                 .count()
         };
-        let mut ranges = all_ranges(view);
+        let mut ranges = if view.cluster_version() >= REPLICATION_VERSION {
+            all_ranges(view)
+        } else {
+            vec![RangeId::META]
+        };
         ranges.retain(|range| {
             view.has_surplus(*range) || live(*range) < view.wanted_replicas(*range)
         });
