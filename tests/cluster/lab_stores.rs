@@ -14,13 +14,13 @@ const FORGETFUL: &str = r#"--client=sh -c 'while read -r call; do case $call in
     *leader*) value=2;; *-2,*) value=1;; *) value=null;; esac
     echo "{\"type\":\"ok\",\"value\":$value}"; done'"#;
 
-fn jepsen(dir: &Path, arguments: &str, store: &[&str]) -> Output {
+pub fn jepsen(dir: &Path, arguments: &str, store: &[&str]) -> Output {
     let mut command = Command::new(BINARY);
     command.arg("jepsen").args(arguments.split(' ')).args(store);
     command.arg("--dir").arg(dir).output().unwrap()
 }
 
-fn results(dir: &Path, output: &Output, exit_code: i32) -> Value {
+pub fn results(dir: &Path, output: &Output, exit_code: i32) -> Value {
     assert_eq!(output.status.code(), Some(exit_code), "{output:?}");
     serde_json::from_slice(&std::fs::read(dir.join("results.json")).unwrap()).unwrap()
 }
@@ -46,8 +46,7 @@ fn store_that_acknowledges_no_write_is_inconclusive() {
 #[test]
 fn failed_run_shows_its_counterexample_and_replays() {
     let dir = TempDir::new().unwrap();
-    let arguments =
-        "run --hosts=proxy --nodes=3 --time=4s --workload=set --nemesis=kill-leader,pause";
+    let arguments = "run --hosts=proxy --nodes=3 --time=4s --workload=set --nemesis=kill-leader,pause --failover-timeout=1s";
     let output = jepsen(dir.path(), arguments, &["--node=cat", FORGETFUL]);
     let mut first = results(dir.path(), &output, 1);
     let [add, read] = &first["counterexample"]["operations"].as_array().unwrap()[..] else {
@@ -62,6 +61,13 @@ fn failed_run_shows_its_counterexample_and_replays() {
         "{read}"
     );
     let page = std::fs::read_to_string(dir.path().join("report.html")).unwrap();
+    assert!(
+        page.contains(&format!(
+            "set: {} writes lost",
+            first["check"]["anomalies"]["lost"]
+        )),
+        "{page}"
+    );
     assert_eq!(page.matches("class=\"marker\"").count(), 2);
 
     // Replay only the last pause, at once, with the printed command.

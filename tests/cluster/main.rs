@@ -53,6 +53,7 @@ mod import_export;
 mod jobs;
 mod keyspaces;
 mod lab;
+mod lab_adapters;
 mod lab_stores;
 mod last_known;
 mod leases;

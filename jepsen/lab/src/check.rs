@@ -23,15 +23,17 @@ pub(crate) struct CheckResult {
     pub(crate) took: Duration,
 }
 
-/// Checks a history file on a blocking thread.
+/// Checks a history file on a blocking thread. If `stop` completes first, the search ends without a verdict.
 pub(crate) async fn check_history(
     path: PathBuf,
     (model, options): (Model, Options),
+    stop: impl Future<Output = ()>,
 ) -> Result<CheckResult, LabError> {
+    let (running, cancel) = tokio::sync::oneshot::channel::<()>();
     let work = move || {
         let begin = Instant::now();
         let file = File::open(&path).map_err(|error| LabError::file(&path, error))?;
-        let expired = || begin.elapsed() > CHECK_TIMEOUT;
+        let expired = || begin.elapsed() > CHECK_TIMEOUT || running.is_closed();
         let mut budget = Budget::new(&expired, MEMORY_MAX_BYTES);
         let mut evidence = Evidence::default();
         let operations = operations(BufReader::new(file), &path).inspect(|operation| {
@@ -48,6 +50,13 @@ pub(crate) async fn check_history(
             took: begin.elapsed(),
         })
     };
-    let result = tokio::task::spawn_blocking(work).await;
+    let mut work = tokio::task::spawn_blocking(work);
+    let result = tokio::select! {
+        result = &mut work => result,
+        () = stop => {
+            drop(cancel);
+            work.await
+        }
+    };
     result.unwrap_or_else(|error| Err(LabError::Check(error.to_string())))
 }

@@ -17,6 +17,7 @@ use crate::disk::DiskFiles;
 use crate::error::LabError;
 use crate::foreign::{ForeignStore, Monitor, NodeConfig, shell};
 use crate::hosts::{Hosts, HostsKind, Link, LinkFaults, PeerPort};
+use crate::logs;
 use crate::nemesis::DATA_LOSS;
 use crate::node::Node;
 use crate::plan::Plan;
@@ -30,6 +31,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for status requests, such as finding the leader.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longer than a node waits for the status of a peer that does not respond.
+const LEADERS_TIMEOUT: Duration = Duration::from_secs(3);
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum time to wait for a replica move, during other faults, before trying the next one.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -70,6 +73,8 @@ pub(crate) struct Cluster {
     node_arguments: Vec<String>,
     /// The certificate directory, if nodes and clients use TLS.
     certs_dir: Option<PathBuf>,
+    /// The directory of the logs.
+    dir: PathBuf,
     data: PathBuf,
     /// Whether nodes run with disk fault injection.
     fault_disks: bool,
@@ -147,19 +152,18 @@ impl Cluster {
         Self::new(hosts, nodes, dir, program).start_or_close().await
     }
 
-    /// Starts `nodes` nodes of a third-party store, and waits until they serve.
-    pub(crate) async fn start_foreign(
+    /// Creates the hosts for `nodes` nodes of a third-party store, without starting the nodes.
+    pub(crate) async fn foreign(
         hosts: HostsKind,
         nodes: usize,
         dir: &Path,
         store: &ForeignStore,
     ) -> Result<Self, LabError> {
         let hosts = hosts.open(nodes, PeerPort::Separate).await?;
-        let cluster = Self {
+        Ok(Self {
             foreign: Some(store.clone()),
             ..Self::new(hosts, nodes, dir, Path::new("sh"))
-        };
-        cluster.start_or_close().await
+        })
     }
 
     /// Starts a cluster in three regions, with no latency between them until [`Cluster::enable_wan_latency`].
@@ -193,6 +197,7 @@ impl Cluster {
             monitor: OnceLock::new(),
             node_arguments: Vec::new(),
             certs_dir: None,
+            dir: dir.to_owned(),
             data: dir.join("data"),
             fault_disks: false,
             has_regions: false,
@@ -203,7 +208,8 @@ impl Cluster {
         }
     }
 
-    async fn start_or_close(self) -> Result<Self, LabError> {
+    /// Starts the nodes, and waits until they serve.
+    pub(crate) async fn start_or_close(self) -> Result<Self, LabError> {
         match self.start_all().await {
             Ok(()) => Ok(self),
             Err(error) => {
@@ -226,12 +232,18 @@ impl Cluster {
         }
     }
 
+    /// The last output of a node and of the adapter's clients.
+    pub(crate) fn log_tails(&self, id: usize) -> String {
+        logs::tail(&self.dir, &format!("node-{id}.log")) + &logs::tail(&self.dir, logs::CLIENT_LOG)
+    }
+
     async fn wait_until_all_serve(&self) -> Result<(), LabError> {
+        let begin = Instant::now();
         for id in self.ids() {
             let served = self.wait_until_serving(id, READY_TIMEOUT).await;
             served.map_err(|problem| LabError::NotReady {
-                waited_seconds: READY_TIMEOUT.as_secs(),
-                problem: format!("node {id}: {problem}"),
+                waited_seconds: begin.elapsed().as_secs(),
+                problem: format!("node {id}: {problem}{}", self.log_tails(id)),
             })?;
         }
         Ok(())
@@ -370,7 +382,9 @@ impl Cluster {
             dir: dir.display().to_string(),
         };
         let mut command = self.hosts.command(id, Path::new("sh"));
-        command.args(shell(&store.node)).envs(config.environment());
+        command
+            .args(shell(&store.manifest.node))
+            .envs(config.environment());
         Ok(command)
     }
 
@@ -603,21 +617,25 @@ impl Cluster {
         Ok(())
     }
 
-    /// The node that leads the most ranges of a keyspace, or `None` if that cannot be determined.
-    pub(crate) async fn leader(&self, keyspace: &str) -> Option<usize> {
+    /// The known leader of each range, according to `nodes`. A third-party store counts as one range.
+    pub(crate) async fn leaders(&self, keyspace: &str, nodes: &[usize]) -> BTreeMap<u64, usize> {
         if let Some(monitor) = self.monitor() {
-            return monitor.leader().await;
+            return BTreeMap::from_iter(monitor.leader_at(nodes).await.map(|leader| (0, leader)));
         }
-        let client = self
-            .client(&self.endpoints(), keyspace, REQUEST_TIMEOUT)
-            .ok()?;
-        let ranges = client.admin().ranges(keyspace, false).await.ok()?;
-        let mut led: BTreeMap<u64, usize> = BTreeMap::new();
-        for range in ranges.iter().filter(|range| range.leader > 0) {
-            *led.entry(range.leader).or_default() += 1;
-        }
-        let (leader, _) = led.into_iter().max_by_key(|(_, ranges)| *ranges)?;
-        usize::try_from(leader).ok()
+        let endpoints: Vec<String> = nodes.iter().map(|id| self.endpoint(*id)).collect();
+        let Ok(client) = self.client(&endpoints, keyspace, LEADERS_TIMEOUT) else {
+            return BTreeMap::new();
+        };
+        let ranges = client
+            .admin()
+            .ranges(keyspace, false)
+            .await
+            .unwrap_or_default();
+        ranges
+            .iter()
+            .filter(|range| range.leader > 0)
+            .map(|range| (range.id, range.leader as usize))
+            .collect()
     }
 
     /// Removes all faults: restores links, clocks and disks, and resumes or restarts all nodes.
@@ -677,7 +695,7 @@ impl Cluster {
         let store = self.foreign.as_ref()?;
         Some(
             self.monitor
-                .get_or_init(|| Monitor::new(store, &self.endpoints())),
+                .get_or_init(|| Monitor::new(store, &self.endpoints(), &self.dir)),
         )
     }
 

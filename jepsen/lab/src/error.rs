@@ -70,6 +70,18 @@ pub enum LabError {
     Check(String),
 }
 
+/// Runs `work` until `stop` completes. Dropping `work` kills its processes and removes its hosts.
+pub(crate) async fn unless_stopped<T>(
+    work: impl Future<Output = Result<T, LabError>>,
+    stop: impl Future<Output = ()>,
+) -> Result<T, LabError> {
+    tokio::select! {
+        biased;
+        () = stop => Err(LabError::refused("the run was interrupted", "")),
+        result = work => result,
+    }
+}
+
 impl LabError {
     /// Creates an error that rejects a plan.
     pub(crate) fn refused(message: impl Into<String>, hint: impl Into<String>) -> Self {

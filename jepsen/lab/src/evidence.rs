@@ -8,6 +8,7 @@ use std::time::Duration;
 use quorate_jepsen::Evidence;
 
 use crate::nemesis::{Fault, Nemesis};
+use crate::plan::Plan;
 use crate::record::Counts;
 
 /// Minimum successful calls, without the final reads.
@@ -51,6 +52,20 @@ pub(crate) fn nemesis_gap(
         .then(|| format!("no read succeeded after the first {name} fault began"))
 }
 
+/// Describes why the run did not test a failover under `nemesis`, if it had to and did not.
+pub(crate) fn failover_gap(nemesis: Nemesis, faults: &[Fault], plan: &Plan) -> Option<String> {
+    let mut own = faults.iter().filter(|fault| fault.nemesis == nemesis);
+    let longest = own.clone().map(|fault| fault.end - fault.begin).max()?;
+    let flag = plan
+        .options
+        .timing
+        .duration
+        .map_or("--failover-timeout", |_| "--fault-time");
+    (plan.needs_failover(nemesis) && own.all(|fault| fault.failover.is_none())).then(|| {
+  format!("no {} fault caused a failover; the longest lasted {longest:.1?}, and {flag} allows more", nemesis.name())
+ })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -82,6 +97,7 @@ mod tests {
             description: String::new(),
             proof: Some(String::new()),
             violation: None,
+            failover: None,
         }];
         let is_tested = |nemesis, read| {
             let evidence = Evidence {

@@ -5,6 +5,7 @@
 //! clients' operations, a nemesis injects faults, and [`hosts`] provide the nodes' network. The
 //! checkers are in `quorate-jepsen`, which does not depend on this crate.
 
+mod adapter_check;
 mod caller;
 mod certificates;
 mod check;
@@ -16,6 +17,7 @@ mod error;
 mod evidence;
 mod foreign;
 pub mod hosts;
+mod logs;
 pub mod matrix;
 pub mod nemesis;
 mod node;
@@ -33,11 +35,12 @@ mod schedule;
 pub mod versions;
 mod workload;
 
+pub use adapter_check::{AdapterCheck, StepFailure};
 pub use error::LabError;
-pub use foreign::ForeignStore;
+pub use foreign::{ForeignStore, Manifest};
 pub use hosts::HostsKind;
 pub use matrix::{Cell, Matrix};
-pub use nemesis::Nemesis;
+pub use nemesis::{FaultTiming, Nemesis, TimeRange};
 pub use plan::{Plan, PlanOptions};
 pub use results::{Outcome, Results};
 pub use run::run;

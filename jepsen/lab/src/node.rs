@@ -27,7 +27,31 @@ pub(crate) struct Node {
     pub(crate) exit: Option<i32>,
 }
 
+/// Kills a process group when dropped, because a third-party program may have started other processes.
+pub(crate) struct ProcessGroup(Option<Pid>);
+
+impl ProcessGroup {
+    /// `leader` must have been started in a group of its own.
+    pub(crate) fn of(leader: &Child) -> Self {
+        Self(
+            leader
+                .id()
+                .and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)),
+        )
+    }
+}
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        if let Some(group) = self.0 {
+            // The group may already be empty.
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+    }
+}
+
 struct Running {
+    _group: ProcessGroup,
     child: Child,
     /// Kept open for as long as the node should run.
     stdin: Option<ChildStdin>,
@@ -72,7 +96,11 @@ impl Node {
             .spawn()
             .map_err(self.process_error("failed to start"))?;
         let stdin = child.stdin.take();
-        self.running = Some(Running { child, stdin });
+        self.running = Some(Running {
+            _group: ProcessGroup::of(&child),
+            child,
+            stdin,
+        });
         self.paused = false;
         self.exit = None;
         self.starts += 1;

@@ -45,10 +45,11 @@ pub(crate) fn html(results: &Results) -> String {
     let (total, served) = results.calls();
     let mut page = format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{name}: {outcome}</title>\
-         <style>{STYLE}{PAGE_STYLE}</style><h1>{name}: <b class=\"{outcome}\">{outcome}</b></h1>\
+         <style>{STYLE}{PAGE_STYLE}</style><h1>{name}: {headline} <b class=\"{outcome}\">{outcome}</b></h1>\
          <p>{total} calls, {served:.1} % answered; {nodes} nodes, hosts {hosts}; checked as \
          {model}: {verdict}</p>",
         name = options.workload.name(),
+        headline = escape(&results.headline()),
         nodes = options.nodes,
         hosts = results.plan.hosts.name(),
         model = results.check.model.name(),
@@ -67,7 +68,7 @@ pub(crate) fn html(results: &Results) -> String {
     }
     if let Some(example) = &results.counterexample {
         let (anomaly, summary) = (escape(&example.anomaly), escape(&example.summary));
-        let _ = write!(page, "<p><b>{anomaly}</b>: {summary}</p>");
+        let _ = write!(page, "<p><b>One example ({anomaly})</b>: {summary}</p>");
     }
     page += &timeline(results);
     page.extend(results.counterexample.as_ref().map(operations));
@@ -219,7 +220,12 @@ fn faults(faults: &[Fault]) -> String {
     let mut table =
         "<h2>Faults</h2><table><tr><th>from<th>to<th>nemesis<th>fault<th>evidence".to_owned();
     for fault in faults {
-        let proof = fault.proof.as_deref().unwrap_or("not confirmed");
+        let mut proof = fault.proof.as_deref().unwrap_or("not confirmed").to_owned();
+        proof.extend(
+            fault
+                .failover
+                .map(|it| format!("; node {} took over within {:.1?}", it.successor, it.after)),
+        );
         let _ = write!(
             table,
             "<tr><td>{:.1} s<td>{:.1} s<td>{}<td>{}<td>{}",
@@ -227,7 +233,7 @@ fn faults(faults: &[Fault]) -> String {
             fault.end.as_secs_f64(),
             fault.nemesis.name(),
             escape(&fault.description),
-            escape(proof)
+            escape(&proof)
         );
     }
     table + "</table>"

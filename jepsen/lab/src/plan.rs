@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_jepsen::{Model, Options};
 use quorate_types::{Ack, Copies, Ladder, Level, Mode};
 
 use crate::error::LabError;
 use crate::foreign::ForeignStore;
 use crate::hosts::HostsKind;
-use crate::nemesis::Nemesis;
+use crate::nemesis::{FaultTiming, Nemesis};
 use crate::run::RESULTS;
 use crate::schedule::Schedule;
 use crate::workload::WorkloadKind;
@@ -21,6 +22,8 @@ const SPARES: usize = 2;
 pub const TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Maximum concurrent clients.
 pub const CLIENTS_MAX: usize = 200;
+/// How long a leader fault waits for a failover, in addition to the time that an adapter declares.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The options of a run.
 #[derive(Clone, Debug)]
@@ -29,6 +32,10 @@ pub struct PlanOptions {
     pub workload: WorkloadKind,
     /// The nemeses; empty for a run without faults.
     pub nemeses: Vec<Nemesis>,
+    /// The duration and frequency of faults.
+    pub timing: FaultTiming,
+    /// The consistency model to check; `None` uses the workload's strongest.
+    pub consistency: Option<String>,
     /// An earlier run's faults, to inject instead of random ones.
     pub replay: Option<Schedule>,
     /// The number of nodes.
@@ -128,7 +135,45 @@ impl Plan {
         let plan = Self { options, hosts };
         // Reject a level or mode that the workload does not support.
         plan.options.workload.check(&plan.options)?;
+        plan.model()?;
         Ok(plan)
+    }
+
+    /// What the history is checked against. Fails if the model does not support the requested consistency.
+    pub(crate) fn model(&self) -> Result<(Model, Options), LabError> {
+        let (model, mut options) = self.options.workload.create(&self.options)?.model();
+        match (model, self.options.consistency.as_deref()) {
+            (_, None) => {}
+            (Model::SetFull, Some("eventual")) => options.consistency = None,
+            (_, Some(name)) => options.consistency = Some(name.to_owned()),
+        }
+        let hint =
+            "--consistency takes an isolation level for append and batch, and `eventual` for set";
+        quorate_jepsen::model::checker(model, &options)
+            .map_err(|error| LabError::refused(error.to_string(), hint))?;
+        Ok((model, options))
+    }
+
+    /// Whether a nemesis must cause a failover. A single node and an eventual keyspace have none.
+    pub(crate) fn needs_failover(&self, nemesis: Nemesis) -> bool {
+        nemesis.targets_leader()
+            && nemesis != Nemesis::TransferLeader
+            && self.options.nodes > 1
+            && self.options.mode != Some(Mode::Eventual)
+    }
+
+    pub(crate) fn declared_failover_time(&self) -> Duration {
+        self.options
+            .foreign
+            .as_ref()
+            .map_or(Duration::ZERO, |store| store.manifest.failover)
+    }
+
+    pub(crate) fn failover_timeout(&self) -> Duration {
+        self.options
+            .timing
+            .failover_timeout
+            .unwrap_or(FAILOVER_TIMEOUT + self.declared_failover_time())
     }
 
     /// The number of spare nodes that the nemeses need.
@@ -176,6 +221,10 @@ impl Plan {
             options.rate_per_second,
             options.served_min_percent,
         );
+        command += &options.timing.flags();
+        if let Some(consistency) = &options.consistency {
+            command += &format!(" --consistency {consistency}");
+        }
         if let Some(store) = &options.foreign {
             command += &store.flags();
         }

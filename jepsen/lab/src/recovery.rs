@@ -27,12 +27,15 @@ pub(crate) struct Recovery {
     pub(crate) serves: Vec<(usize, Result<Duration, String>)>,
     /// How long replicas took to converge, or why they did not. `None` if they cannot be inspected.
     pub(crate) converged: Option<Result<Duration, String>>,
+    /// Why a third-party store does not accept and replicate a write again, if it does not.
+    write_problem: Option<String>,
 }
 
 impl Recovery {
     /// Whether the cluster recovered fully and in time.
     pub(crate) fn is_complete(&self) -> bool {
-        self.converged.as_ref().is_none_or(Result::is_ok)
+        self.write_problem.is_none()
+            && self.converged.as_ref().is_none_or(Result::is_ok)
             && self.serves.iter().all(|(_, serves)| serves.is_ok())
     }
 
@@ -47,7 +50,10 @@ impl Recovery {
             .as_ref()
             .and_then(|converged| converged.as_ref().err());
         let differ = differ.map(|problem| format!("replicas did not converge: {problem}"));
-        not_serving.chain(differ).collect()
+        not_serving
+            .chain(differ)
+            .chain(self.write_problem.clone())
+            .collect()
     }
 
     pub(crate) fn to_json(&self) -> Json {
@@ -60,7 +66,11 @@ impl Recovery {
             serves["node"] = json!(node);
             serves
         });
-        json!({"serves": serves.collect::<Vec<_>>(), "same": self.converged.as_ref().map(result_json)})
+        json!({
+            "serves": serves.collect::<Vec<_>>(),
+            "same": self.converged.as_ref().map(result_json),
+            "write_problem": self.write_problem,
+        })
     }
 }
 
@@ -68,8 +78,12 @@ impl Recovery {
 /// or `None` for a third-party store, whose replicas cannot be inspected.
 pub(crate) async fn recover(cluster: &Cluster, mode: Option<Mode>) -> Recovery {
     let begin = Instant::now();
+    let timeout = SERVING_TIMEOUT
+        + cluster
+            .monitor()
+            .map_or(Duration::ZERO, |it| it.failover_time);
     let serving = cluster.ids().into_iter().map(async |id| {
-        let serves = cluster.wait_until_serving(id, SERVING_TIMEOUT).await;
+        let serves = cluster.wait_until_serving(id, timeout).await;
         (id, serves.map(|_| begin.elapsed()))
     });
     let serves = futures::future::join_all(serving).await;
@@ -78,7 +92,15 @@ pub(crate) async fn recover(cluster: &Cluster, mode: Option<Mode>) -> Recovery {
         (Some(_), true) => Some(Err("not checked because some nodes are down".to_owned())),
         (Some(mode), false) => Some(wait_for_convergence(cluster, mode, begin).await),
     };
-    Recovery { serves, converged }
+    let write_problem = match cluster.monitor() {
+        Some(monitor) => monitor.wait_until_connected().await.err(),
+        None => None,
+    };
+    Recovery {
+        serves,
+        converged,
+        write_problem,
+    }
 }
 
 async fn wait_for_convergence(

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_jepsen::Verdict;
+use quorate_jepsen::{Model, Verdict};
 use serde_json::{Value as Json, json};
 
 use crate::check::CheckResult;
 use crate::counterexample::Counterexample;
-use crate::evidence::{gaps, nemesis_gap};
+use crate::evidence::{failover_gap, gaps, nemesis_gap};
+use crate::logs;
 use crate::nemesis::Fault;
 use crate::plan::Plan;
 use crate::receipts::ReceiptReport;
@@ -87,6 +88,7 @@ impl Results {
         }
         for nemesis in &self.plan.options.nemeses {
             reasons.extend(nemesis_gap(*nemesis, &self.faults, &self.check.evidence));
+            reasons.extend(failover_gap(*nemesis, &self.faults, &self.plan));
         }
         // An anomaly is evidence, however few calls it took.
         if self.verdict() != Verdict::Invalid {
@@ -129,6 +131,41 @@ impl Results {
         anomalies.chain(recovery).chain(violations).collect()
     }
 
+    /// What the run found, in a few words.
+    pub(crate) fn headline(&self) -> String {
+        let report = &self.check.report;
+        let mut counts = Vec::from_iter(
+            report
+                .counts
+                .iter()
+                .filter(|_| report.verdict == Verdict::Invalid),
+        );
+        counts.sort_by_key(|(name, _)| name != "lost");
+        let describe = |(name, count): &(String, u64)| {
+            let s = if *count == 1 { "" } else { "s" };
+            match (self.check.model, name.as_str()) {
+                (Model::Watch, "lost") => format!("{count} event{s} not delivered"),
+                (_, "lost") | (Model::Causal, "lost-update") => format!("{count} write{s} lost"),
+                (_, "stale") => format!("{count} write{s} temporarily missing"),
+                (_, "nonlinearizable") => format!("{count} key{s} not linearizable"),
+                (_, "out-of-bounds" | "wrong-total") => {
+                    format!("{count} read{s} with an impossible total")
+                }
+                _ => format!("{count} case{s} of {name}"),
+            }
+        };
+        let mut parts: Vec<String> = counts.into_iter().map(describe).collect();
+        if self.recovery.as_ref().is_some_and(|it| !it.is_complete()) {
+            parts.push("the store did not recover".to_owned());
+        }
+        match self.outcome() {
+            _ if !parts.is_empty() => parts.join(", "),
+            Outcome::Broken => "a guarantee was violated".to_owned(),
+            Outcome::Open => "not enough evidence for a verdict".to_owned(),
+            Outcome::Held => "no violation found".to_owned(),
+        }
+    }
+
     /// Whether the run was stopped early.
     pub fn was_interrupted(&self) -> bool {
         self.interrupted
@@ -156,6 +193,7 @@ impl Results {
         let faults: Vec<Json> = self.faults.iter().map(Fault::to_json).collect();
         json!({
             "outcome": self.outcome().name(),
+            "headline": self.headline(),
             "doubts": self.inconclusive_reasons(),
             "workload": options.workload.name(),
             "control": options.workload.is_control(),
@@ -193,13 +231,14 @@ impl Results {
         let options = &self.plan.options;
         let counts = &self.counts;
         let mut text = format!(
-            "{}: {} on {} nodes ({}), seed {}\n\
+            "{}: {} on {} nodes ({}), seed {}: {}\n\
              calls: {} ok, {} refused, {} failed, {} unknown; {:.1} % answered\n",
             self.outcome().name(),
             options.workload.name(),
             options.nodes,
             self.plan.hosts.name(),
             options.seed,
+            self.headline(),
             counts.ok,
             counts.refused,
             counts.failed,
@@ -214,6 +253,20 @@ impl Results {
             self.faults.len(),
             self.faults_proven()
         );
+        let failovers: Vec<Duration> = self
+            .faults
+            .iter()
+            .filter_map(|it| Some(it.failover?.after))
+            .collect();
+        if let Some(slowest) = failovers.iter().max() {
+            text += &format!(
+                "failovers: {}, each within {slowest:.1?}\n",
+                failovers.len()
+            );
+        }
+        if let Some(log) = logs::tail(self.dir(), logs::CLIENT_LOG).strip_prefix('\n') {
+            text += &format!("{log}\n");
+        }
         if options.foreign.is_none() {
             text += &format!(
                 "receipts: {} checked, {} invalid\n",
@@ -225,7 +278,10 @@ impl Results {
                 (Some(Ok(after)), true) => {
                     format!("recovery: replicas converged after {after:.1?}\n")
                 }
-                (None, true) => "recovery: all nodes serve; replicas were not checked\n".to_owned(),
+                (None, true) => {
+                    "recovery: all nodes return a new write; replicas were not compared\n"
+                        .to_owned()
+                }
                 _ => format!("recovery: {}\n", recovery.problems().join("; ")),
             };
         }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use quorate_client::Upkeep;
 use quorate_proto::v1::Geography;
 use quorate_types::{KeyspaceOptions, Mode, Reason};
@@ -16,7 +17,8 @@ use crate::caller::{Caller, ConnectionOptions};
 use crate::check::check_history;
 use crate::cluster::Cluster;
 use crate::counterexample::Counterexample;
-use crate::error::LabError;
+use crate::error::{LabError, unless_stopped};
+use crate::logs::CLIENT_LOG;
 use crate::nemesis::{Fault, NemesisContext, finish_upgrade, run_nemesis};
 use crate::page;
 use crate::plan::Plan;
@@ -37,6 +39,9 @@ const DATA: &str = "data";
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// How long an interrupted run may still take to check its history.
+const INTERRUPTED_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Runs a plan until its time is up or `stop` completes, and returns the results. Writes
 /// `history.jsonl`, `results.json`, `report.html` and the nodes' logs to the output directory. The
 /// nodes' data is kept if the run does not pass.
@@ -54,8 +59,17 @@ pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, 
     };
     prepare_output_dir(&options.dir, HISTORY)?;
     let history = options.dir.join(HISTORY);
-    let cluster = Arc::new(Cluster::start(&plan).await?);
-    let data = run_load(&plan, &cluster, workload.clone(), mode, &history, stop).await;
+    let stop = stop.shared();
+    let cluster = Arc::new(unless_stopped(Cluster::start(&plan), stop.clone()).await?);
+    let data = run_load(
+        &plan,
+        &cluster,
+        workload.clone(),
+        mode,
+        &history,
+        stop.clone(),
+    )
+    .await;
     cluster.close().await;
     let data = data?;
     if let Some(source) = data.recorder.take_error() {
@@ -68,7 +82,8 @@ pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, 
     let violations = fault_violations.chain(workload.breaches());
     let violations = violations.chain(data.receipts.violations.iter().cloned());
     let violations = violations.chain(data.upgrade_error).collect();
-    let check = check_history(history.clone(), workload.model()).await?;
+    let stop = stop.then(|()| tokio::time::sleep(INTERRUPTED_CHECK_TIMEOUT));
+    let check = check_history(history.clone(), plan.model()?, stop).await?;
     let counterexample = Counterexample::read(&history, &check.report, &data.faults);
     let results = Results {
         violations,
@@ -111,9 +126,9 @@ async fn run_load(
     workload: Arc<dyn Workload>,
     mode: Option<Mode>,
     history: &Path,
-    stop: impl Future<Output = ()>,
+    stop: impl Future<Output = ()> + Clone,
 ) -> Result<RunData, LabError> {
-    prepare(plan, cluster, &*workload).await?;
+    unless_stopped(prepare(plan, cluster, &*workload), stop.clone()).await?;
     let clock_skew = plan
         .options
         .nemeses
@@ -135,7 +150,7 @@ async fn run_load(
         ranges_min: plan.options.ranges,
         may_merge,
         faults: Mutex::default(),
-        replay: plan.options.replay.clone(),
+        plan: plan.clone(),
         schedule: Mutex::default(),
         stopped: stopped.clone(),
     });
@@ -165,10 +180,10 @@ async fn run_load(
             plan.options.seed,
         ));
     }
-    let interrupted = tokio::select! {
-        () = tokio::time::sleep(plan.options.time) => false,
-        () = stop => true,
-    };
+    tokio::select! {
+        () = tokio::time::sleep(plan.options.time).then(|()| context.wait_for_failovers()) => {}
+        () = stop.clone() => {}
+    }
     stop_sender.send_replace(true);
     let mut failed = None;
     while let Some(ended) = nemeses.join_next().await {
@@ -179,32 +194,32 @@ async fn run_load(
     callers.join_all().await;
     let load_counts = recorder.counts();
     let upgrade_error = if cluster.versions().has_old_program() && !cluster.is_upgraded() {
-        finish_upgrade(cluster).await.err()
+        let finish = finish_upgrade(cluster).map(|result| Ok(result.err()));
+        unless_stopped(finish, stop.clone())
+            .await
+            .unwrap_or_default()
     } else {
         None
     };
     if let Some(error) = failed {
         return Err(error);
     }
-    let recovery = if interrupted {
-        None
-    } else {
-        Some(recover(cluster, mode).await)
-    };
-    // Skip the final reads if replicas have not converged: they would report delayed writes as lost.
-    if recovery.as_ref().is_some_and(Recovery::is_complete) {
-        if let Some(monitor) = cluster.monitor() {
-            // If the nodes stay apart, the final reads show it.
-            let _ = monitor.wait_until_connected().await;
+    let finish = async {
+        let recovery = recover(cluster, mode).await;
+        // Skip the final reads if replicas have not converged: they would report delayed writes as lost.
+        if recovery.is_complete() {
+            let connection = ConnectionOptions {
+                // A node may have been replaced.
+                endpoints: cluster.endpoints(),
+                nodes: cluster.ids(),
+                ..connection
+            };
+            run_final_reads(plan, &connection, &recorder, &*workload).await;
         }
-        let connection = ConnectionOptions {
-            // A node may have been replaced.
-            endpoints: cluster.endpoints(),
-            nodes: cluster.ids(),
-            ..connection
-        };
-        run_final_reads(plan, &connection, &recorder, &*workload).await;
-    }
+        Ok(recovery)
+    };
+    let recovery = unless_stopped(finish, stop).await.ok();
+    let interrupted = recovery.is_none();
     let mut faults = std::mem::take(&mut *context.faults.lock().expect("lock is not poisoned"));
     faults.sort_by_key(|fault| fault.begin);
     let schedule = context
@@ -238,8 +253,8 @@ async fn prepare(plan: &Plan, cluster: &Cluster, workload: &dyn Workload) -> Res
             .prepare_foreign(&cluster.endpoints(), plan.options.clients)
             .await;
         return prepared.map_err(|problem| LabError::Command {
-            command: store.client.clone(),
-            problem,
+            command: store.manifest.client.clone(),
+            problem: problem + &crate::logs::tail(&plan.options.dir, CLIENT_LOG),
         });
     }
     let keyspace = plan.options.workload.keyspace(&plan.options)?;
@@ -377,7 +392,7 @@ pub(crate) fn prepare_output_dir(dir: &Path, record: &str) -> Result<(), LabErro
         ));
     }
     fs::create_dir_all(dir).map_err(|error| LabError::file(dir, error))?;
-    for name in [record, RESULTS, REPORT] {
+    for name in [record, RESULTS, REPORT, CLIENT_LOG] {
         remove(&dir.join(name), |path| fs::remove_file(path))?;
     }
     remove(&dir.join(DATA), |path| fs::remove_dir_all(path))?;

@@ -16,32 +16,58 @@ use super::sides::Topology;
 use super::target::{Call, CallResult, FinalReadLevel, Target};
 use crate::cluster::Cluster;
 use crate::error::LabError;
-use crate::foreign::{ClientPool, ForeignStore, Monitor, Response, UNWRITTEN_KEY};
+use crate::foreign::{
+    ClientPool, ForeignStore, Monitor, ReadPromise, Response, UNWRITTEN_KEY, WritePromise,
+};
 use crate::hosts::Hosts;
 use crate::node::Node;
 use crate::workload::WorkloadKind;
 
-/// The level's name. The adapter decides how it calls its store.
-const LEVEL: &str = "default";
-/// Client processes per node for reads, and as many for writes.
+/// Client processes per node and level.
 const POOL_SIZE: usize = 2;
 
-/// A third-party store in a comparison.
-#[derive(Clone, Debug)]
-pub struct AdapterOptions {
-    /// The store's name in reports.
-    pub name: String,
-    /// The commands that run it.
-    pub store: ForeignStore,
+/// Each declared level, with the store as its clients call it. The strongest read comes first.
+fn levels(store: &ForeignStore) -> impl Iterator<Item = (Probe, ForeignStore)> {
+    let reads = store
+        .manifest
+        .reads
+        .iter()
+        .enumerate()
+        .map(move |(index, level)| {
+            let guarantee = match level.promise {
+                ReadPromise::Linearizable => StalenessGuarantee::Fresh,
+                ReadPromise::Bounded(age) => StalenessGuarantee::Bounded {
+                    age_ms: age.as_millis() as u64,
+                },
+                ReadPromise::None => StalenessGuarantee::None,
+            };
+            (Probe::read(&level.name, guarantee), store.at(index, 0))
+        });
+    let writes = store
+        .manifest
+        .writes
+        .iter()
+        .enumerate()
+        .map(move |(index, level)| {
+            let is_linearizable = level.promise == WritePromise::Linearizable;
+            let reference = (index == 0 || is_linearizable).then_some(StoreKind::Strong);
+            let probe = Probe {
+                is_linearizable,
+                may_lose_writes: level.promise == WritePromise::None,
+                ..Probe::write(&level.name, reference)
+            };
+            (probe, store.at(0, index))
+        });
+    reads.chain(writes)
 }
 
 /// A running third-party store.
 pub(crate) struct Adapter {
     name: String,
     cluster: Cluster,
-    probes: [Probe; 2],
+    probes: Vec<Probe>,
     /// The clients of each node, by probe, so that stalled writes do not delay reads.
-    clients: Vec<[ClientPool; 2]>,
+    clients: Vec<Vec<ClientPool>>,
     /// The number of each key, because the protocol's keys are integers.
     keys: Mutex<HashMap<String, i64>>,
     timeout: Duration,
@@ -51,28 +77,25 @@ impl Adapter {
     /// Starts the nodes and client processes, and waits until the store has a leader.
     pub(crate) async fn start(plan: &ComparePlan) -> Result<Self, LabError> {
         let options = &plan.options;
-        let AdapterOptions { name, store } =
-            options.adapter.as_ref().expect("the plan was validated");
-        let cluster =
-            Cluster::start_foreign(plan.hosts, options.nodes, &options.dir, store).await?;
+        let store = options.adapter.as_ref().expect("the plan was validated");
+        let cluster = Cluster::foreign(plan.hosts, options.nodes, &options.dir, store)
+            .await?
+            .start_or_close()
+            .await?;
         let endpoints = cluster.endpoints();
-        let pool = |home: &str| {
-            ClientPool::new(
-                store.client_config(WorkloadKind::Register, home, &endpoints),
-                POOL_SIZE,
-            )
+        let pools = |home: &String| -> Vec<ClientPool> {
+            let configs = levels(store).map(|(_, store)| {
+                store.client_config(WorkloadKind::Register, home, &endpoints, &options.dir)
+            });
+            configs
+                .map(|config| ClientPool::new(config, POOL_SIZE))
+                .collect()
         };
         let adapter = Self {
-            name: name.clone(),
+            name: store.manifest.name.clone(),
             cluster,
-            probes: [
-                Probe::read(LEVEL, StalenessGuarantee::None),
-                Probe::write(LEVEL, Some(StoreKind::Strong)),
-            ],
-            clients: endpoints
-                .iter()
-                .map(|home| [pool(home), pool(home)])
-                .collect(),
+            probes: levels(store).map(|(probe, _)| probe).collect(),
+            clients: endpoints.iter().map(pools).collect(),
             keys: Mutex::default(),
             timeout: options.timeout,
         };
@@ -122,7 +145,7 @@ impl Target for Adapter {
 
     fn remarks(&self) -> Vec<String> {
         vec![format!(
-            "Calls go through adapter processes, at most {POOL_SIZE} reads and {POOL_SIZE} writes at a time \
+            "Calls go through adapter processes, at most {POOL_SIZE} of each level at a time \
              per node. Latencies include the adapter and the wait for a free process."
         )]
     }
@@ -162,7 +185,7 @@ impl Target for Adapter {
         key: &str,
         _level: FinalReadLevel,
     ) -> Result<Vec<i64>, String> {
-        let [readers, _] = &self.clients[node - 1];
+        let readers = &self.clients[node - 1][0];
         let response = readers.call("read", self.key_number(key), Json::Null).await;
         Ok(values(&response.into_result()?))
     }

@@ -27,7 +27,6 @@ mod statistics;
 mod table;
 mod target;
 
-pub use adapter::AdapterOptions;
 pub use atlas::{Atlas, AtlasOptions, AtlasPlan, run_atlas};
 pub use files::write_report;
 pub use options::{CompareOptions, ComparePlan, LeaderSide, PartitionShape, TargetKind};

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use quorate_types::format_duration;
 
-use super::adapter::AdapterOptions;
 use super::results::Comparison;
 use crate::error::LabError;
+use crate::foreign::ForeignStore;
 use crate::hosts::HostsKind;
 use crate::plan::{NODES_MAX, shell_quote};
 
@@ -134,7 +134,7 @@ pub struct CompareOptions {
     /// The path of etcd's binary; `None` searches PATH.
     pub etcd_binary: Option<PathBuf>,
     /// The store of [`TargetKind::Adapter`].
-    pub adapter: Option<AdapterOptions>,
+    pub adapter: Option<ForeignStore>,
     /// The number of nodes.
     pub nodes: usize,
     /// The replication factor; `None` means 3 for Quorate and all nodes for etcd.
@@ -165,6 +165,68 @@ pub struct CompareOptions {
     pub keep_data: bool,
     /// Result files of earlier comparisons to include in the report.
     pub baselines: Vec<PathBuf>,
+}
+
+impl CompareOptions {
+    /// These options for each distinct target, with [`TargetKind::Adapter`] standing for all `adapters`.
+    ///
+    /// # Errors
+    ///
+    /// [`LabError::Refused`] if two stores have the same name.
+    pub fn for_stores(
+        &self,
+        targets: &[TargetKind],
+        adapters: &[ForeignStore],
+    ) -> Result<Vec<Self>, LabError> {
+        let mut stores: Vec<Self> = Vec::new();
+        for &target in targets {
+            let with = |adapter| Self {
+                target,
+                adapter,
+                ..self.clone()
+            };
+            match target {
+                _ if stores.iter().any(|store| store.target == target) => {}
+                TargetKind::Adapter if !adapters.is_empty() => {
+                    stores.extend(adapters.iter().cloned().map(Some).map(with))
+                }
+                _ => stores.push(with(None)),
+            }
+        }
+        let name = |store: &Self| store.adapter.as_ref().map(|it| it.manifest.name.clone());
+        for (index, store) in stores.iter().enumerate() {
+            let is_same = |other: &Self| {
+                other.label() == store.label()
+                    || (store.adapter.is_some() && name(other) == name(store))
+            };
+            if stores[..index].iter().any(is_same) {
+                return Err(LabError::refused(
+                    format!("two stores are named {}", store.label()),
+                    "give each adapter its own `name`",
+                ));
+            }
+        }
+        Ok(stores)
+    }
+
+    /// The store's name in the names of directories.
+    pub fn label(&self) -> String {
+        match &self.adapter {
+            Some(store) if store.file.is_some() => store
+                .manifest
+                .name
+                .to_lowercase()
+                .replace(|c: char| !c.is_alphanumeric(), "-"),
+            _ => self.target.name().to_owned(),
+        }
+    }
+
+    /// The failover time that the store's adapter declares, or zero.
+    pub(crate) fn failover_time(&self) -> Duration {
+        self.adapter
+            .as_ref()
+            .map_or(Duration::ZERO, |store| store.manifest.failover)
+    }
 }
 
 /// A validated comparison.
@@ -243,7 +305,7 @@ impl ComparePlan {
             TargetKind::Adapter if options.adapter.is_none() => {
                 return Err(LabError::refused(
                     "--target adapter needs a store",
-                    "add --node COMMAND --client COMMAND",
+                    "add --adapter FILE, or --node COMMAND --client COMMAND",
                 ));
             }
             TargetKind::Quorate | TargetKind::Adapter => options.program.clone(),
@@ -290,11 +352,14 @@ impl ComparePlan {
 
     /// The flags that define the target if it is an adapter, each preceded by a space.
     pub(crate) fn adapter_flags(&self) -> String {
-        match (&self.options.adapter, self.options.target) {
-            (Some(AdapterOptions { name, store }), TargetKind::Adapter) => {
-                format!("{} --name {}", store.flags(), shell_quote(name))
-            }
-            _ => String::new(),
+        match &self.options.adapter {
+            Some(store) if store.file.is_some() => store.flags(),
+            Some(store) => format!(
+                "{} --name {}",
+                store.flags(),
+                shell_quote(&store.manifest.name)
+            ),
+            None => String::new(),
         }
     }
 }

@@ -51,6 +51,10 @@ pub(crate) struct Probe {
     pub(crate) guarantee: StalenessGuarantee,
     /// For writes: if set, reads use this stream's keys to measure staleness against this store.
     pub(crate) reference_store: Option<StoreKind>,
+    /// Whether the level promises linearizability, whatever the store calls it.
+    pub(crate) is_linearizable: bool,
+    /// For writes: whether the level permits the loss of an acknowledged one.
+    pub(crate) may_lose_writes: bool,
 }
 
 impl Probe {
@@ -60,13 +64,18 @@ impl Probe {
             level: level.into(),
             guarantee,
             reference_store: None,
+            is_linearizable: guarantee == StalenessGuarantee::Fresh,
+            may_lose_writes: false,
         }
     }
 
     pub(crate) fn write(level: impl Into<String>, reference_store: Option<StoreKind>) -> Self {
+        let level: String = level.into();
         Self {
             act: OperationKind::Write,
-            level: level.into(),
+            is_linearizable: level == "linearizable",
+            may_lose_writes: false,
+            level,
             guarantee: StalenessGuarantee::None,
             reference_store,
         }

@@ -11,13 +11,13 @@ use tokio::sync::watch;
 use super::files::write_report;
 use super::load::{self, Load};
 use super::options::ComparePlan;
-use super::results::{Comparison, FORMAT, PartitionReport, Repair, Setup, WriteTotals};
+use super::results::{Comparison, FORMAT, PartitionReport, Repair, Row, Setup, WriteTotals};
 use super::sample::{Moment, Sample, Side, Span};
 use super::sides::{Sides, Topology, choose};
 use super::staleness::Ledger;
 use super::statistics::{FinalRead, Run};
 use super::target::{self, FinalReadLevel, Target};
-use crate::error::LabError;
+use crate::error::{LabError, unless_stopped};
 use crate::random::Random;
 use crate::results::Outcome;
 use crate::run::{RESULTS, prepare_output_dir, write_files};
@@ -62,7 +62,8 @@ pub async fn compare(
     let dir = &plan.options.dir;
     prepare_output_dir(dir, SAMPLES)?;
     on_stage(Stage::Starting);
-    let target = target::start(&plan).await?;
+    let mut stop = pin!(stop);
+    let target = unless_stopped(target::start(&plan), &mut stop).await?;
     let data = run_phases(&plan, &target, on_stage, stop).await;
     target.close().await;
     let data = data?;
@@ -84,6 +85,8 @@ struct RunData {
     load_end: Moment,
     /// How many packets, connections or stream chunks the partition blocked.
     blocked: u64,
+    /// Whether an adapter's store replaced its leader; `None` unless that was in the minority.
+    has_failed_over: Option<bool>,
     repair: Repair,
     /// `None` if the run was interrupted first.
     recovered: Option<Result<Duration, Vec<String>>>,
@@ -119,6 +122,7 @@ async fn run_phases(
         },
         load_end: Moment::NEVER,
         blocked: 0,
+        has_failed_over: None,
         repair: Repair::default(),
         recovered: None,
         final_reads: Vec::new(),
@@ -187,6 +191,10 @@ async fn run_partition(
     on_stage(Stage::Partitioned);
     tokio::time::sleep(plan.options.partition_time).await;
     data.blocked = target.hosts().held().await?.saturating_sub(before);
+    let in_minority = |leader: usize| data.sides.minority.contains(&leader);
+    if plan.options.adapter.is_some() && data.topology.leader.is_some_and(in_minority) {
+        data.has_failed_over = Some(!target.standing().await?.leader.is_none_or(in_minority));
+    }
     data.partition.end = load.now();
     target.heal().await
 }
@@ -248,8 +256,8 @@ fn build_comparison(
     let mut comparison = Comparison {
         format: FORMAT,
         outcome: String::new(),
-        breaches: violations(&run, &totals, data),
-        doubts: inconclusive_reasons(data),
+        breaches: violations(&run, &rows, &totals, data),
+        doubts: inconclusive_reasons(plan, data),
         setup: setup(plan, target, took),
         cut: partition_report(data),
         rows,
@@ -296,10 +304,17 @@ fn partition_report(data: &RunData) -> PartitionReport {
 }
 
 /// Lists the guarantees that the store violated.
-fn violations(run: &Run<'_>, ledger: &WriteTotals, data: &RunData) -> Vec<String> {
+fn violations(run: &Run<'_>, rows: &[Row], ledger: &WriteTotals, data: &RunData) -> Vec<String> {
     let mut violations = Vec::new();
-    if ledger.lost > 0 {
-        violations.push(format!("{} acknowledged writes were lost", ledger.lost));
+    let durable = rows
+        .iter()
+        .zip(run.probes)
+        .filter(|(_, probe)| !probe.may_lose_writes);
+    let lost: usize = durable
+        .filter_map(|(row, _)| Some(row.written.as_ref()?.lost))
+        .sum();
+    if lost > 0 {
+        violations.push(format!("{lost} acknowledged writes were lost"));
     }
     if ledger.from_nowhere > 0 {
         let count = ledger.from_nowhere;
@@ -313,7 +328,7 @@ fn violations(run: &Run<'_>, ledger: &WriteTotals, data: &RunData) -> Vec<String
 }
 
 /// Lists the reasons why the run is inconclusive.
-fn inconclusive_reasons(data: &RunData) -> Vec<String> {
+fn inconclusive_reasons(plan: &ComparePlan, data: &RunData) -> Vec<String> {
     let mut inconclusive_reasons = Vec::new();
     match &data.recovered {
         None => inconclusive_reasons.push("the run was interrupted".to_owned()),
@@ -321,6 +336,12 @@ fn inconclusive_reasons(data: &RunData) -> Vec<String> {
             inconclusive_reasons.push("the partition was not confirmed".to_owned());
         }
         Some(_) => {}
+    }
+    if data.has_failed_over == Some(false) {
+        let time = plan.options.partition_time;
+        inconclusive_reasons.push(format!(
+            "the majority elected no new leader within {time:?}; try a longer --cut-time"
+        ));
     }
     if let Some(first) = data.final_read_errors.first() {
         let count = data.final_read_errors.len();

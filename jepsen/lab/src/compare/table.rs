@@ -55,6 +55,14 @@ pub(crate) fn percent(share: Option<f64>) -> String {
     }
 }
 
+pub(crate) fn writes_lost(count: usize) -> String {
+    match count {
+        0 => "no writes lost".to_owned(),
+        1 => "1 write lost".to_owned(),
+        _ => format!("{count} writes lost"),
+    }
+}
+
 fn time_or_none(ms: Option<f64>) -> String {
     ms.map_or(NONE.to_owned(), time)
 }

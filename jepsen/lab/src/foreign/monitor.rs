@@ -1,6 +1,7 @@
 //! The lab's own calls to a third-party store, which are not part of the history: readiness, the
 //! leader, and whether the nodes are connected again.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -26,16 +27,19 @@ pub(crate) struct Monitor {
     clients: Vec<ClientPool>,
     /// How many markers have been written.
     markers: AtomicU64,
+    /// The time that the adapter declares. It extends all waits for the store.
+    pub(crate) failover_time: Duration,
 }
 
 impl Monitor {
-    pub(crate) fn new(store: &ForeignStore, endpoints: &[String]) -> Self {
+    pub(crate) fn new(store: &ForeignStore, endpoints: &[String], dir: &Path) -> Self {
         let configs = endpoints
             .iter()
-            .map(|home| store.client_config(WorkloadKind::Register, home, endpoints));
+            .map(|home| store.client_config(WorkloadKind::Register, home, endpoints, dir));
         Self {
             clients: configs.map(|config| ClientPool::new(config, 1)).collect(),
             markers: AtomicU64::new(0),
+            failover_time: store.manifest.failover,
         }
     }
 
@@ -49,7 +53,14 @@ impl Monitor {
 
     /// The node that most nodes report as the leader.
     pub(crate) async fn leader(&self) -> Option<usize> {
-        let requests = self.clients.iter().map(|pool| {
+        self.leader_at(&Vec::from_iter(1..=self.clients.len()))
+            .await
+    }
+
+    /// The node that most of `nodes` report as the leader.
+    pub(crate) async fn leader_at(&self, nodes: &[usize]) -> Option<usize> {
+        let requests = nodes.iter().map(|node| {
+            let pool = &self.clients[node - 1];
             tokio::time::timeout(
                 REQUEST_TIMEOUT,
                 pool.call("leader", UNWRITTEN_KEY, Json::Null),
@@ -68,7 +79,7 @@ impl Monitor {
     pub(crate) async fn require_leader(&self) -> Result<(), LabError> {
         let begin = Instant::now();
         while self.leader().await.is_none() {
-            if begin.elapsed() > LEADER_TIMEOUT {
+            if begin.elapsed() > LEADER_TIMEOUT + self.failover_time {
                 return Err(LabError::refused(
                     "failed to find the store's leader",
                     r#"the client must respond to {"f":"leader"} with {"type":"ok","value":NODE}, counting nodes from 1"#,
@@ -84,15 +95,17 @@ impl Monitor {
     pub(crate) async fn wait_until_connected(&self) -> Result<(), String> {
         let begin = Instant::now();
         let marker = json!(self.markers.fetch_add(1, Ordering::Relaxed) + 1);
-        while begin.elapsed() < CONNECTED_TIMEOUT {
+        let timeout = CONNECTED_TIMEOUT + self.failover_time;
+        let mut written = Err(String::new());
+        while begin.elapsed() < timeout {
             // Not every node may accept writes.
             for pool in &self.clients {
-                if pool
+                let result = pool
                     .call("write", MARKER_KEY, marker.clone())
                     .await
-                    .into_result()
-                    .is_ok()
-                {
+                    .into_result();
+                written = written.or(result.clone());
+                if result.is_ok() {
                     break;
                 }
             }
@@ -102,12 +115,13 @@ impl Monitor {
                 .iter()
                 .map(|pool| pool.call("read", MARKER_KEY, Json::Null));
             let mut reads = join_all(reads).await.into_iter();
-            if reads.all(|read| read.into_result().as_ref() == Ok(&marker)) {
+            if written.is_ok() && reads.all(|read| read.into_result().as_ref() == Ok(&marker)) {
                 return Ok(());
             }
         }
-        Err(format!(
-            "a new write did not reach all nodes within {CONNECTED_TIMEOUT:?} of the heal"
-        ))
+        Err(match written {
+            Ok(_) => format!("a new write did not reach all nodes within {timeout:?}"),
+            Err(problem) => format!("no node accepted a write within {timeout:?}: {problem}"),
+        })
     }
 }

@@ -44,7 +44,7 @@ impl Response {
 /// A running client process.
 pub(crate) struct Program {
     // Killed when it is dropped.
-    _child: Child,
+    pub(super) child: Child,
     stdin: ChildStdin,
     stdout: BufReader<ChildStdout>,
     has_responded: bool,
@@ -59,7 +59,7 @@ impl Program {
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(Stdio::null())
+            .process_group(0)
             .kill_on_drop(true)
             .spawn()
             .map_err(|error| failed(error.to_string()))?;
@@ -67,7 +67,7 @@ impl Program {
         let stdin = stdin.expect("stdin is piped");
         let stdout = stdout.expect("stdout is piped");
         Ok(Self {
-            _child: child,
+            child,
             stdin,
             stdout: BufReader::new(stdout),
             has_responded: false,

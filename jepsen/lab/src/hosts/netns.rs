@@ -8,7 +8,7 @@ use std::fmt::{Display, Formatter};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::Stdio;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use tokio::io::AsyncWriteExt;
@@ -42,6 +42,7 @@ pub(super) struct Netns {
     /// Packets dropped by rules that have since been removed.
     dropped: AtomicU64,
     degraded: AtomicU64,
+    is_closed: AtomicBool,
 }
 
 /// The two kinds of rules. Each has its own chain, so that their counters are separate.
@@ -148,14 +149,24 @@ impl Netns {
             link_faults: Mutex::default(),
             dropped: AtomicU64::new(0),
             degraded: AtomicU64::new(0),
+            is_closed: AtomicBool::new(false),
         };
-        match hosts.build().await {
-            Ok(()) => Ok(hosts),
-            Err(error) => {
-                hosts.close().await;
-                Err(error)
-            }
-        }
+        hosts.build().await?;
+        Ok(hosts)
+    }
+
+    /// The arguments of the `ip` commands that remove everything. They may fail: an object may not exist, and
+    /// the next run removes any leftovers.
+    fn removals(&self) -> Vec<[String; 3]> {
+        let remove = |kind: &str, name| [kind.to_owned(), "del".to_owned(), name];
+        // Delete the link explicitly, because a namespace and its link outlive the namespace's name.
+        let nodes = (1..=self.nodes).flat_map(|node| {
+            [
+                remove("link", self.link(node)),
+                remove("netns", self.namespace(node)),
+            ]
+        });
+        nodes.chain([remove("link", self.bridge())]).collect()
     }
 
     async fn build(&self) -> Result<(), LabError> {
@@ -366,13 +377,25 @@ impl Hosts for Netns {
     }
 
     async fn close(&self) {
-        // Ignore errors: the object may not exist, and the next run removes any leftovers.
-        for node in 1..=self.nodes {
-            // Delete the link explicitly, because a namespace and its link outlive the namespace's name.
-            let _ = ip(&["link", "del", &self.link(node)]).await;
-            let _ = ip(&["netns", "del", &self.namespace(node)]).await;
+        for [kind, verb, name] in self.removals() {
+            let _ = ip(&[&kind, &verb, &name]).await;
         }
-        let _ = ip(&["link", "del", &self.bridge()]).await;
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Cleans up after a start that failed or was interrupted.
+impl Drop for Netns {
+    fn drop(&mut self) {
+        if !self.is_closed.load(Ordering::Relaxed) {
+            for arguments in self.removals() {
+                let _ = Command::new("ip")
+                    .args(arguments)
+                    .process_group(0)
+                    .as_std_mut()
+                    .output();
+            }
+        }
     }
 }
 
@@ -448,6 +471,8 @@ async fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, L
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
+        // Ctrl-C must not abort a command that cleans up.
+        .process_group(0)
         .kill_on_drop(true)
         .spawn()
         .map_err(|error| failed(error.to_string()))?;

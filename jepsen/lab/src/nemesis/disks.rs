@@ -59,7 +59,7 @@ impl NemesisRunner {
         for id in &targets {
             cluster.disk(*id).set_faults("")?;
         }
-        self.sleep_unless_stopped(DOWNTIME).await;
+        self.hold(DOWNTIME).await;
         for id in &targets {
             cluster.start_node(*id).await?;
         }
@@ -81,7 +81,7 @@ impl NemesisRunner {
                 .disk(*id)
                 .set_faults(&format!("sync-ms {delay_ms}\n"))?;
         }
-        self.sleep_unless_stopped(FAULT_DURATION).await;
+        self.hold(FAULT_DURATION).await;
         let count = targets
             .iter()
             .map(slowed)
@@ -135,7 +135,7 @@ impl NemesisRunner {
         let failures = failures();
         let is_still_running = cluster.node(id).await.is_running() && exit_code.is_none();
         cluster.disk(id).set_faults("")?;
-        self.sleep_unless_stopped(DOWNTIME).await;
+        self.hold(DOWNTIME).await;
         cluster.start_node(id).await?;
         let proof = (failures > 0).then(|| match exit_code {
             Some(code) => {

@@ -87,7 +87,7 @@ impl NemesisRunner {
         cluster
             .degrade_links(self.number, faults_for(&links, fault))
             .await?;
-        self.sleep_unless_stopped(FAULT_DURATION).await;
+        self.hold(FAULT_DURATION).await;
         let count = cluster.hosts().strained().await?.saturating_sub(before);
         cluster
             .degrade_links(self.number, LinkFaults::new())

@@ -6,11 +6,13 @@
 
 mod corruption;
 mod disks;
+mod failover;
 mod links;
 mod nodes;
 mod partition;
 mod ranges;
 mod runner;
+mod timing;
 mod upgrade;
 
 use std::str::FromStr;
@@ -22,6 +24,7 @@ use crate::error::LabError;
 
 pub(crate) use corruption::DATA_LOSS;
 pub(crate) use runner::{NemesisContext, run_nemesis};
+pub use timing::{FaultTiming, TimeRange};
 pub(crate) use upgrade::finish as finish_upgrade;
 
 /// A kind of fault.
@@ -317,6 +320,8 @@ pub(crate) struct Fault {
     pub(crate) description: String,
     /// Evidence that the fault took effect; `None` if it is unconfirmed.
     pub(crate) proof: Option<String>,
+    /// For a fault of the leader: the node that took over, if one did.
+    pub(crate) failover: Option<failover::Failover>,
     /// A violation that the store committed during the fault.
     pub(crate) violation: Option<String>,
 }
@@ -329,6 +334,8 @@ impl Fault {
             "end_ms": self.end.as_millis() as u64,
             "what": self.description,
             "proof": self.proof,
+            "successor": self.failover.map(|it| it.successor),
+            "failover_ms": self.failover.map(|it| it.after.as_millis() as u64),
             "breach": self.violation,
         })
     }

@@ -7,10 +7,12 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use super::disks::DiskFailure;
+use super::failover::{Failover, Leadership};
 use super::partition::{self, Partition};
 use super::{Fault, Nemesis};
 use crate::cluster::Cluster;
 use crate::error::LabError;
+use crate::plan::Plan;
 use crate::random::Random;
 use crate::record::Recorder;
 use crate::regions::region_of;
@@ -45,8 +47,7 @@ pub(crate) struct NemesisContext {
     /// Whether the keyspace's mode supports merges.
     pub(crate) may_merge: bool,
     pub(crate) faults: Mutex<Vec<Fault>>,
-    /// The schedule to follow instead of random pauses.
-    pub(crate) replay: Option<Schedule>,
+    pub(crate) plan: Plan,
     /// The faults started so far.
     pub(crate) schedule: Mutex<Vec<ScheduledFault>>,
     /// Becomes true when the nemeses must heal their faults and stop.
@@ -60,6 +61,11 @@ pub(super) struct NemesisRunner {
     /// Its index among the run's nemeses.
     pub(super) number: usize,
     pub(super) random: Random,
+    /// The leader that the current fault hits, and the resulting failover.
+    pub(super) leadership: Option<Leadership>,
+    pub(super) failover: Option<Failover>,
+    /// How much longer than usual the last fault was held. The store gets as much more time to recover.
+    pub(super) extension: Duration,
     pub(super) stopped: watch::Receiver<bool>,
 }
 
@@ -80,11 +86,14 @@ pub(crate) async fn run_nemesis(
         context,
         nemesis,
         number,
+        leadership: None,
+        failover: None,
+        extension: Duration::ZERO,
     };
-    if let Some(schedule) = runner.context.replay.clone() {
+    if let Some(schedule) = runner.context.plan.options.replay.clone() {
         return runner.replay(&schedule).await;
     }
-    while runner.sleep_unless_stopped(FAULT_INTERVAL).await {
+    while runner.wait_between_faults().await {
         runner.inject_fault().await?;
     }
     Ok(())
@@ -96,6 +105,17 @@ impl NemesisRunner {
         let time = self.random.between(min, max);
         let stopped = self.stopped.wait_for(|stopped| *stopped);
         tokio::time::timeout(time, stopped).await.is_err()
+    }
+
+    /// Returns false if the run ends first.
+    async fn wait_between_faults(&mut self) -> bool {
+        let usual = (
+            FAULT_INTERVAL.0 + self.extension,
+            FAULT_INTERVAL.1 + self.extension,
+        );
+        let requested = self.context.plan.options.timing.interval;
+        self.sleep_unless_stopped(requested.map_or(usual, |range| range.bounds()))
+            .await
     }
 
     /// Injects this nemesis's faults of an earlier run, at the same times and with the same random choices.
@@ -129,6 +149,7 @@ impl NemesisRunner {
             .expect("lock is not poisoned")
             .push(start);
         self.context.recorder.announce_fault();
+        self.failover = None;
         let ids = self.ids();
         match self.nemesis {
             Nemesis::Halves => {
@@ -190,7 +211,13 @@ impl NemesisRunner {
             Nemesis::RollingRestart => self.restart().await,
             Nemesis::ClockSkew => {
                 let targets = self.random_minority();
-                self.skew_clocks(targets, 1, FAULT_DURATION).await
+                let requested = self.context.plan.options.timing.duration;
+                self.skew_clocks(
+                    targets,
+                    1,
+                    requested.map_or(FAULT_DURATION, |range| range.bounds()),
+                )
+                .await
             }
             Nemesis::ClockStrobe => {
                 let targets = self.random_node();
@@ -227,7 +254,8 @@ impl NemesisRunner {
 
     /// The leader, or a random node if there is none.
     async fn leader(&mut self) -> usize {
-        let leader = self.context.cluster.leader(&self.context.keyspace).await;
+        self.leadership = self.context.leadership().await;
+        let leader = self.leadership.as_ref().map(|it| it.node);
         // Draw from a copy, so that the fault's duration does not depend on whether there was a leader.
         leader.unwrap_or_else(|| *self.random.clone().pick(&self.context.cluster.ids()))
     }
@@ -259,7 +287,7 @@ impl NemesisRunner {
         cluster
             .block_links(self.number, partition.blocked_links)
             .await?;
-        self.sleep_unless_stopped(FAULT_DURATION).await;
+        self.hold(FAULT_DURATION).await;
         let blocked = cluster.hosts().held().await?.saturating_sub(before);
         cluster.block_links(self.number, Default::default()).await?;
         self.end(begin, partition.description, blocked_proof(blocked));
@@ -294,7 +322,7 @@ impl NemesisRunner {
         for id in &targets {
             before.push(cluster.node(*id).await.kill().await?);
         }
-        self.sleep_unless_stopped(DOWNTIME).await;
+        self.hold(DOWNTIME).await;
         let mut proof = Vec::new();
         for (id, before) in targets.iter().zip(before) {
             cluster.start_node(*id).await?;
@@ -317,7 +345,7 @@ impl NemesisRunner {
         for id in &targets {
             cluster.node(*id).await.pause()?;
         }
-        self.sleep_unless_stopped(PAUSE_DURATION).await;
+        self.hold(PAUSE_DURATION).await;
         let mut paused = 0;
         for id in &targets {
             let mut node = cluster.node(*id).await;
@@ -343,7 +371,7 @@ impl NemesisRunner {
             cluster.start_node(id).await?;
             let after = cluster.node(id).await.process_id();
             restarted += usize::from(before.is_some() && before != after);
-            if !self.sleep_unless_stopped(FAULT_INTERVAL).await {
+            if !self.wait_between_faults().await {
                 break;
             }
         }
@@ -453,6 +481,7 @@ impl NemesisRunner {
             end: self.context.recorder.elapsed(),
             description,
             proof,
+            failover: self.failover,
             violation,
         };
         let faults = self.context.faults.lock();

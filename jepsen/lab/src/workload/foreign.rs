@@ -1,6 +1,7 @@
 //! The workloads of a third-party store, through client programs that exchange JSON lines.
 
 use std::collections::HashMap;
+use std::path::PathBuf;
 use std::sync::Mutex;
 
 use async_trait::async_trait;
@@ -30,13 +31,21 @@ pub(super) struct Foreign {
     kind: WorkloadKind,
     model: (Model, Options),
     keys: Keys,
+    /// The run's output directory.
+    dir: PathBuf,
     /// One client process per caller.
     clients: Mutex<HashMap<usize, ClientPool>>,
 }
 
 impl Foreign {
-    pub(super) fn new(store: ForeignStore, kind: WorkloadKind, model: (Model, Options)) -> Self {
+    pub(super) fn new(
+        store: ForeignStore,
+        kind: WorkloadKind,
+        model: (Model, Options),
+        dir: PathBuf,
+    ) -> Self {
         Self {
+            dir,
             store,
             kind,
             model,
@@ -46,7 +55,13 @@ impl Foreign {
     }
 
     fn client(&self, caller: usize, home: &str, endpoints: &[String]) -> ClientPool {
-        let create = || ClientPool::new(self.store.client_config(self.kind, home, endpoints), 1);
+        let create = || {
+            ClientPool::new(
+                self.store
+                    .client_config(self.kind, home, endpoints, &self.dir),
+                1,
+            )
+        };
         let mut clients = self.clients.lock().expect("lock is not poisoned");
         clients.entry(caller).or_insert_with(create).clone()
     }

@@ -353,7 +353,10 @@ impl WorkloadKind {
             return refused(&message, &format!("supported: {names}"));
         }
         if options.level.is_some() || options.mode.is_some() || options.replication.is_some() {
-            return refused("--level, --mode and --replication are not supported", "");
+            return refused(
+                "--level, --mode and --replication are not supported",
+                "--read-level and --write-level select an adapter's levels",
+            );
         }
         let unsupported = options
             .nemeses
@@ -493,7 +496,12 @@ impl WorkloadKind {
             Self::Levels => Arc::new(levels::Levels::new()),
         };
         Ok(match &options.foreign {
-            Some(store) => Arc::new(foreign::Foreign::new(store.clone(), self, native.model())),
+            Some(store) => Arc::new(foreign::Foreign::new(
+                store.clone(),
+                self,
+                native.model(),
+                options.dir.clone(),
+            )),
             None => native,
         })
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use quorate_lab::ForeignStore;
 use quorate_lab::compare::{Atlas, AtlasOptions, AtlasPlan, CompareOptions, TargetKind, run_atlas};
 use quorate_types::parse_duration;
 
@@ -26,7 +27,15 @@ pub(super) struct AtlasArgs {
         requires = "all_partitions"
     )]
     cells: Vec<String>,
-    /// Time from the start of each fault of the atlas until service is checked
+    /// Run these cells or groups for adapters, instead of --cells
+    #[arg(
+        long,
+        value_name = "CELL[,…]",
+        value_delimiter = ',',
+        requires = "all_partitions"
+    )]
+    adapter_cells: Vec<String>,
+    /// Time from the start of each fault of the atlas until service is checked; an adapter can declare more
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration, requires = "all_partitions")]
     grace: Duration,
     /// Number of clusters per store that run cells of the atlas concurrently
@@ -40,10 +49,16 @@ pub(super) struct AtlasArgs {
 }
 
 impl AtlasArgs {
-    pub(super) fn options(&self, targets: &[TargetKind]) -> AtlasOptions {
+    pub(super) fn options(
+        &self,
+        targets: &[TargetKind],
+        adapters: Vec<ForeignStore>,
+    ) -> AtlasOptions {
         AtlasOptions {
             targets: targets.to_vec(),
             cells: self.cells.clone(),
+            adapters,
+            adapter_cells: self.adapter_cells.clone(),
             grace: self.grace,
             jobs: self.jobs,
         }

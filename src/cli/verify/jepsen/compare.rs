@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use quorate_lab::compare::{
-    AdapterOptions, CompareOptions, ComparePlan, Comparison, HEADINGS, LEGEND, LeaderSide,
-    PartitionShape, REGION_HEADINGS, REGION_LEGEND, Stage, TargetKind, compare, compare_regions,
-    regions_load_time, write_report,
+    CompareOptions, ComparePlan, Comparison, HEADINGS, LEGEND, LeaderSide, PartitionShape,
+    REGION_HEADINGS, REGION_LEGEND, Stage, TargetKind, compare, compare_regions, regions_load_time,
+    write_report,
 };
 use quorate_lab::{ForeignStore, HostsKind, LabError, Outcome};
 use quorate_types::parse_duration;
@@ -16,9 +16,10 @@ use quorate_types::parse_duration;
 use crate::cli::error::CliError;
 use crate::cli::output::Output;
 use crate::cli::output::table::table;
-use crate::cli::signal::stop_signals;
 
+use super::adapter;
 use super::atlas::{self, AtlasArgs};
+use super::interrupts::Interrupts;
 use super::matrix::exit_for;
 use super::run::lab_error;
 
@@ -30,6 +31,7 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
   quorate jepsen compare --leader majority --cut-time 30s --seed 7
   quorate jepsen compare --hosts proxy --before 3s --cut-time 5s --after 5s --rate 150
   quorate jepsen compare --target quorate,etcd --cut halves,leader   # four on one page
+  quorate jepsen compare --adapter mongodb.toml --adapter redis.toml   # Quorate and two others
   quorate jepsen compare --beside earlier/results.json
   quorate jepsen compare --regions   # nine nodes in three regions, one of them partitioned
   quorate jepsen compare --all-partitions   # a heat map of 84 faults, for Quorate and etcd
@@ -66,7 +68,7 @@ the traffic; works anywhere).
 
 Exit codes: 0 all guarantees held and the cluster recovered, 1 failed, 2 inconclusive.")]
 pub(in crate::cli) struct CompareArgs {
-    /// Store to test: quorate, etcd, or adapter (see --node)
+    /// Store to test: quorate, etcd, or adapter (see --adapter and --node)
     #[arg(
         long,
         value_name = "STORE[,…]",
@@ -83,6 +85,9 @@ pub(in crate::cli) struct CompareArgs {
     /// Path to the etcd binary [default: the first in PATH]
     #[arg(long, value_name = "FILE", env = "ETCD")]
     etcd_binary: Option<PathBuf>,
+    /// Add the store that an adapter's file declares, at each of its levels; may be repeated
+    #[arg(long, value_name = "FILE.toml", conflicts_with = "regions")]
+    adapter: Vec<PathBuf>,
     /// For --target adapter: shell command that starts a node of any store, as in `jepsen run`
     #[arg(long, value_name = "COMMAND", requires = "client")]
     node: Option<String>,
@@ -157,30 +162,47 @@ fn duration(text: &str) -> Result<Duration, String> {
     parse_duration(text).map_err(|error| error.to_string())
 }
 
-pub(super) async fn run(args: CompareArgs, mut output: Output) -> Result<(), CliError> {
-    let mut signals = stop_signals()?;
+pub(super) async fn run(mut args: CompareArgs, mut output: Output) -> Result<(), CliError> {
+    let mut signals = Interrupts::listen()?;
     if args.regions {
         return run_regions(options(args)?, signals.next(), output).await;
     }
+    let mut adapters = args
+        .adapter
+        .iter()
+        .map(|path| adapter::read(path))
+        .collect::<Result<Vec<_>, _>>()?;
+    if !adapters.is_empty() && !args.target.contains(&TargetKind::Adapter) {
+        args.target.push(TargetKind::Adapter);
+    }
+    if let Some((node, client)) = args.node.clone().zip(args.client.clone()) {
+        adapters.push(ForeignStore::from_commands(args.name.clone(), node, client));
+    }
     if args.atlas.all_partitions {
-        let selection = args.atlas.options(&args.target);
+        let selection = args.atlas.options(&args.target, adapters);
         return atlas::run(options(args)?, selection, signals.next(), output).await;
     }
-    let cases = cases(&args);
+    let (partitions, targets) = (partitions(&args), args.target.clone());
     let first = options(args)?;
+    let stores = first.for_stores(&targets, &adapters).map_err(lab_error)?;
+    let cases: Vec<CompareOptions> = partitions
+        .iter()
+        .flat_map(|&(cut, leader)| {
+            stores.iter().map(move |store| CompareOptions {
+                cut,
+                leader,
+                ..store.clone()
+            })
+        })
+        .collect();
     // Validate all cases before running any of them.
     let mut plans = Vec::new();
-    for &(target, cut, leader) in &cases {
-        let mut options = CompareOptions {
-            target,
-            cut,
-            leader,
-            ..first.clone()
-        };
+    for case in &cases {
+        let mut options = case.clone();
         if cases.len() > 1 {
             options
                 .dir
-                .push([target.name(), cut.name(), leader.name()].join("-"));
+                .push([case.label().as_str(), case.cut.name(), case.leader.name()].join("-"));
         }
         plans.push(ComparePlan::new(options).await.map_err(lab_error)?);
     }
@@ -246,8 +268,8 @@ async fn run_regions(
     exit_for(figures.outcome())
 }
 
-/// Every distinct combination of store, partition shape and leader side.
-fn cases(args: &CompareArgs) -> Vec<(TargetKind, PartitionShape, LeaderSide)> {
+/// Every distinct combination of partition shape and leader side.
+fn partitions(args: &CompareArgs) -> Vec<(PartitionShape, LeaderSide)> {
     let mut cases = Vec::new();
     for &cut in &args.cut {
         for &side in &args.leader {
@@ -257,10 +279,8 @@ fn cases(args: &CompareArgs) -> Vec<(TargetKind, PartitionShape, LeaderSide)> {
             } else {
                 side
             };
-            for &target in &args.target {
-                if !cases.contains(&(target, cut, side)) {
-                    cases.push((target, cut, side));
-                }
+            if !cases.contains(&(cut, side)) {
+                cases.push((cut, side));
             }
         }
     }
@@ -311,13 +331,7 @@ fn options(args: CompareArgs) -> Result<CompareOptions, CliError> {
     Ok(CompareOptions {
         target: args.target[0],
         etcd_binary: args.etcd_binary,
-        adapter: args
-            .node
-            .zip(args.client)
-            .map(|(node, client)| AdapterOptions {
-                name: args.name,
-                store: ForeignStore { node, client },
-            }),
+        adapter: None,
         nodes: args.nodes,
         replication: args.replication,
         cut: args.cut[0],

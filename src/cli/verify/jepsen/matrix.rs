@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use quorate_lab::{Cell, LabError, Matrix, Outcome, Plan, PlanOptions, Results, matrix};
-use quorate_server::StopSignals;
 use quorate_types::chain;
 use serde_json::json;
 use tokio::sync::watch;
@@ -16,6 +15,7 @@ use crate::cli::input;
 use crate::cli::output::Output;
 use crate::cli::output::table::table;
 
+use super::interrupts::Interrupts;
 use super::run::lab_error;
 
 /// Maximum size of a matrix file.
@@ -76,7 +76,7 @@ impl MatrixOptions {
 pub(super) async fn run(
     matrix: Matrix,
     matrix_options: MatrixOptions,
-    signals: &mut StopSignals,
+    signals: &mut Interrupts,
     mut output: Output,
 ) -> Result<(), CliError> {
     let (stop, stopped) = watch::channel(false);

@@ -1,8 +1,10 @@
 //! `quorate jepsen`: fault injection tests, comparison of levels under a partition, and history checking.
 
+mod adapter;
 mod atlas;
 mod check;
 mod compare;
+mod interrupts;
 mod matrix;
 mod run;
 
@@ -16,22 +18,25 @@ pub(in crate::cli) enum JepsenCommand {
     /// Check a recorded history against a consistency model
     Check(check::CheckArgs),
     /// Start a cluster, inject faults, record the clients' history and check it
-    Run(run::RunArgs),
+    Run(Box<run::RunArgs>),
     /// List the planted bugs that servers can enable, one per line
     #[cfg(feature = "planted-faults")]
     #[command(hide = true)]
     Plants,
     /// Compare the consistency levels on both sides of a network partition
-    Compare(compare::CompareArgs),
+    Compare(Box<compare::CompareArgs>),
+    /// Check that an adapter for another store works, and name the step that fails
+    CheckAdapter(adapter::CheckAdapterArgs),
 }
 
 pub(in crate::cli) async fn run(command: JepsenCommand, output: Output) -> Result<(), CliError> {
     match command {
         JepsenCommand::Check(args) => check::run(&args, output),
-        JepsenCommand::Run(args) => run::run(args, output).await,
+        JepsenCommand::Run(args) => run::run(*args, output).await,
         #[cfg(feature = "planted-faults")]
         JepsenCommand::Plants => plants(output),
-        JepsenCommand::Compare(args) => compare::run(args, output).await,
+        JepsenCommand::Compare(args) => compare::run(*args, output).await,
+        JepsenCommand::CheckAdapter(args) => adapter::check(args, output).await,
     }
 }
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_lab::{
-    Cell, ForeignStore, HostsKind, LabError, Matrix, Nemesis, Plan, PlanOptions, Schedule,
-    WorkloadKind,
+    Cell, FaultTiming, HostsKind, LabError, Matrix, Nemesis, Plan, PlanOptions, Schedule,
+    TimeRange, WorkloadKind,
 };
 use quorate_types::{Ladder, Mode, chain, parse_duration};
 
@@ -14,8 +14,9 @@ use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::input;
 use crate::cli::output::Output;
-use crate::cli::signal::stop_signals;
 
+use super::adapter;
+use super::interrupts::Interrupts;
 use super::matrix;
 
 const TIME_DEFAULT: Duration = Duration::from_secs(60);
@@ -29,6 +30,7 @@ const RESULTS_MAX_BYTES: u64 = 64 << 20;
   quorate jepsen run --matrix quick
   quorate jepsen run --workload set --level eventual:quorum --nemesis bridge --hosts proxy
   quorate jepsen run --node './store serve' --client './store speak' --nemesis halves,kill
+  quorate jepsen run --adapter mongodb.toml --write-level w:1 --nemesis isolate-leader
 
 Workloads: register, append, batch, bank, set, counter, sessions, bounded, expiring, siblings,
 mixed, fence, ladders, levels, lock, lease-lock, watch, index. The workloads sessions-control,
@@ -64,6 +66,21 @@ pub(in crate::cli) struct RunArgs {
     /// Comma-separated faults to inject together, or none
     #[arg(long, value_name = "NEMESIS[,…]", default_value = "none")]
     nemesis: String,
+    /// Duration of each fault, fixed or a range such as 5s..20s [default: up to 4s, plus an adapter's failover
+    /// time; a leader fault lasts until a failover]
+    #[arg(long, value_name = "DURATION[..DURATION]")]
+    fault_time: Option<TimeRange>,
+    /// Pause between the faults of a nemesis [default: 400ms..2s, and longer after a prolonged fault]
+    #[arg(long, value_name = "DURATION[..DURATION]")]
+    fault_interval: Option<TimeRange>,
+    /// Longest time that a leader fault waits for a failover; a run without one is inconclusive [default: 30s,
+    /// plus an adapter's failover time]
+    #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with = "fault_time")]
+    failover_timeout: Option<Duration>,
+    /// Model to check: for append and batch an isolation level such as snapshot-isolation, for set `eventual`
+    /// [default: the strongest]
+    #[arg(long, value_name = "CONSISTENCY")]
+    consistency: Option<String>,
     /// Inject the faults in an earlier run's results.json at the same times; a failed run prints the
     /// full command
     #[arg(long, value_name = "FILE", conflicts_with = "matrix")]
@@ -112,6 +129,15 @@ pub(in crate::cli) struct RunArgs {
     /// Test another store: command that starts a client, which communicates in JSON lines
     #[arg(long, value_name = "COMMAND", requires = "node")]
     client: Option<String>,
+    /// Test another store: its adapter's file, which declares the commands and levels
+    #[arg(long, value_name = "FILE.toml", conflicts_with_all = ["node", "matrix", "secure", "regions", "upgrade_from"])]
+    adapter: Option<PathBuf>,
+    /// The adapter's level for reads [default: its strongest]
+    #[arg(long, value_name = "LEVEL", requires = "adapter")]
+    read_level: Option<String>,
+    /// The adapter's level for writes [default: its strongest]
+    #[arg(long, value_name = "LEVEL", requires = "adapter")]
+    write_level: Option<String>,
     /// Keep the nodes' data even if the run succeeds
     #[arg(long)]
     keep_data: bool,
@@ -198,7 +224,7 @@ fn requested_matrix(args: &RunArgs) -> Result<Option<Matrix>, CliError> {
 }
 
 pub(super) async fn run(args: RunArgs, mut output: Output) -> Result<(), CliError> {
-    let mut signals = stop_signals()?;
+    let mut signals = Interrupts::listen()?;
     if let Some(matrix) = requested_matrix(&args)? {
         let matrix_options = matrix::MatrixOptions {
             time: args.time,
@@ -263,10 +289,16 @@ fn options(args: RunArgs) -> Result<PlanOptions, CliError> {
         mode: args.mode,
         replication: args.replication,
         served_min_percent: args.served_min,
-        foreign: args
-            .node
-            .zip(args.client)
-            .map(|(node, client)| ForeignStore { node, client }),
+        timing: FaultTiming {
+            duration: args.fault_time,
+            interval: args.fault_interval,
+            failover_timeout: args.failover_timeout,
+        },
+        consistency: args.consistency,
+        foreign: adapter::select(args.adapter.as_deref(), args.node, args.client)?
+            .map(|store| store.with_levels(args.read_level.as_deref(), args.write_level.as_deref()))
+            .transpose()
+            .map_err(lab_error)?,
         keep_data: args.keep_data,
         ranges: args.ranges.into(),
         retries: args.retries,

@@ -12,17 +12,9 @@ use crate::error::LabError;
 use crate::hosts::LinkFault;
 
 /// The directed links of three nodes, as (sender, receiver).
-pub(super) const LINKS: [(usize, usize); 6] = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)];
+const LINKS: [(usize, usize); 6] = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)];
 /// The group of the 64 link states.
-pub(super) const LINK_GROUP: &str = "links";
-/// The classes of link states, by the pairs of nodes that stay connected in both directions.
-const LINK_CLASSES: [&str; 4] = [
-    "none isolated",
-    "a follower isolated",
-    "leader isolated",
-    "no pair connected both ways",
-];
-
+const LINK_GROUP: &str = "links";
 /// The partitions of five nodes. Two nodes are connected if a word contains both.
 const FIVE_NODES: [(&str, &str); 10] = [
     ("leader-in-majority", "ABC DE"),
@@ -42,8 +34,6 @@ const FIVE_NODES: [(&str, &str); 10] = [
 pub(super) struct Cell {
     /// `GROUP/NAME`.
     pub(super) name: String,
-    /// The heading of its section of the heat map.
-    pub(super) heading: &'static str,
     /// The state of the cluster during the fault, by role.
     pub(super) state: ClusterState,
     /// The degradation of all links. It excuses no request.
@@ -58,10 +48,9 @@ pub(super) fn role_name(role: usize) -> char {
 }
 
 impl Cell {
-    fn new(name: impl Into<String>, heading: &'static str, state: ClusterState) -> Self {
+    fn new(name: impl Into<String>, state: ClusterState) -> Self {
         Self {
             name: name.into(),
-            heading,
             state,
             degradation: LinkFault::default(),
             is_idle: false,
@@ -85,7 +74,7 @@ fn partitioned(nodes: usize, links: impl IntoIterator<Item = (usize, usize)>) ->
     }
 }
 
-/// The index of a state of three nodes in [`LINK_CLASSES`].
+/// Orders the states of three nodes by which are isolated: none, a follower, the leader, or all.
 fn link_class(state: &ClusterState) -> usize {
     let is_isolated =
         |role: &usize| (1..3).all(|step| !state.is_connected(*role, (role + step) % 3));
@@ -107,11 +96,7 @@ fn link_states() -> Vec<Cell> {
             _ => links.iter().map(letters).collect::<Vec<_>>().join("-"),
         };
         let state = partitioned(3, links);
-        Cell::new(
-            format!("{LINK_GROUP}/{name}"),
-            LINK_CLASSES[link_class(&state)],
-            state,
-        )
+        Cell::new(format!("{LINK_GROUP}/{name}"), state)
     };
     let mut cells: Vec<Cell> = (0..1 << LINKS.len()).map(cell).collect();
     cells.sort_by_key(|cell| (link_class(&cell.state), cell.state.is_connected(0, 2)));
@@ -124,11 +109,7 @@ fn five_nodes(name: &str, cliques: &str) -> Cell {
         let has_both = |word: &str| word.contains(role_name(from)) && word.contains(role_name(to));
         from != to && !cliques.split(' ').any(has_both)
     });
-    Cell::new(
-        format!("five/{name}"),
-        "five nodes",
-        partitioned(5, blocked),
-    )
+    Cell::new(format!("five/{name}"), partitioned(5, blocked))
 }
 
 /// All cells, in the order of the heat map.
@@ -143,7 +124,7 @@ pub(super) fn all() -> Vec<Cell> {
     };
     let idle = |name, state| Cell {
         is_idle: true,
-        ..Cell::new(name, "idle", state)
+        ..Cell::new(name, state)
     };
     let degraded = |name, loss_percent, delay_ms| Cell {
         degradation: LinkFault {
@@ -151,14 +132,14 @@ pub(super) fn all() -> Vec<Cell> {
             delay: Duration::from_millis(delay_ms),
             ..LinkFault::default()
         },
-        ..Cell::new(name, "net", ClusterState::healthy(3))
+        ..Cell::new(name, ClusterState::healthy(3))
     };
     let mut cells = link_states();
     cells.extend([
-        Cell::new("node/frozen-leader", "node", frozen(0)),
-        Cell::new("node/frozen-follower", "node", frozen(1)),
-        Cell::new("node/leader-disk", "node", stalled(0)),
-        Cell::new("node/follower-disk", "node", stalled(1)),
+        Cell::new("node/frozen-leader", frozen(0)),
+        Cell::new("node/frozen-follower", frozen(1)),
+        Cell::new("node/leader-disk", stalled(0)),
+        Cell::new("node/follower-disk", stalled(1)),
         idle("idle/frozen-leader", frozen(0)),
         idle("idle/AB-AC", partitioned(3, [(0, 1), (0, 2)])),
         idle("idle/BA-CA", partitioned(3, [(1, 0), (2, 0)])),

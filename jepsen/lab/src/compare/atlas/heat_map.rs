@@ -1,27 +1,28 @@
 //! Draws one metric as an SVG heat map: a column per cell, a row per store and level, and in each box a
-//! stripe per node. All dimensions are in pixels.
+//! part per node. The columns share the width of the page, and wrap into bands. All dimensions are in pixels.
 
 use quorate_jepsen::picture::escape;
 
-use super::cells::{Cell, LINK_GROUP, LINKS, role_name};
-use super::load::LINEARIZABLE;
+use super::cells::{Cell, role_name};
 use super::results::{Atlas, Row, Stream};
+use super::sketch;
 use crate::compare::probe::OperationKind;
 use crate::compare::table::time;
 
-const LABELS_WIDTH: usize = 310;
-const WIDTH_MIN: usize = 1100;
-const COLUMN_PITCH: usize = 12;
-const BOX_WIDTH: usize = 11;
-/// Divisible by three and five, the numbers of stripes.
+const WIDTH: usize = 1440;
+const LABELS_WIDTH: usize = 330;
+/// The most columns that leave space for a legible sketch.
+const BAND_COLUMNS_MAX: usize = 21;
+/// A node's part of a box shows its value if it is at least this wide.
+const VALUE_WIDTH_MIN: usize = 80;
+const COLUMN_GAP: usize = 6;
 const BOX_HEIGHT: usize = 15;
-const ROW_PITCH: usize = 20;
-const SECTION_GAP: usize = 9;
-/// The baseline of the section headings.
-const HEADINGS_Y: usize = 54;
-/// The top of the first row.
-const ROWS_Y: usize = 172;
-const LINK_PITCH: usize = 15;
+const ROW_PITCH: usize = 17;
+const LINE_PITCH: usize = 12;
+const LEGEND_HEIGHT: usize = 40;
+const SKETCH_SIZE_MAX: usize = 72;
+/// A sketch, and a name of up to four lines.
+const HEADER_HEIGHT: usize = SKETCH_SIZE_MAX + 3 * LINE_PITCH;
 /// An estimate, to leave space for labels.
 const CHARACTER_WIDTH: usize = 7;
 /// The style classes of the four grades, from best to worst.
@@ -66,7 +67,7 @@ pub(super) const METRICS: [Metric; 4] = [
             let grade = grades
                 .iter()
                 .position(|applies| *applies && calls.total > 0)?;
-            Some((grade, format!("{calls} {}", stream.error_list())))
+            Some((grade, calls.to_string()))
         },
     },
     Metric {
@@ -104,6 +105,7 @@ struct Canvas {
     /// Everything that is drawn on top of those paths.
     shapes: String,
     has_tooltips: bool,
+    box_width: usize,
 }
 
 impl Canvas {
@@ -114,14 +116,13 @@ impl Canvas {
         );
     }
 
-    fn fill(&mut self, grade: usize, x: usize, y: usize, height: usize) {
-        self.grades[grade] += &format!("M{x} {y}h{BOX_WIDTH}v{height}h-{BOX_WIDTH}z");
+    fn fill(&mut self, grade: usize, x: usize, y: usize, width: usize) {
+        self.grades[grade] += &format!("M{x} {y}h{width}v{BOX_HEIGHT}H{x}z");
     }
 
-    fn outline(&mut self, x: usize, y: usize) {
+    fn outline(&mut self, x: usize, y: usize, width: usize) {
         self.shapes += &format!(
-            "<rect x=\"{x}\" y=\"{y}\" width=\"{BOX_WIDTH}\" height=\"{BOX_HEIGHT}\" fill=\"none\" \
-             stroke=\"var(--ink)\" stroke-width=\"2.5\"/>"
+            "<path d=\"M{x} {y}h{width}v{BOX_HEIGHT}H{x}z\" fill=\"none\" stroke=\"var(--ink)\" stroke-width=\"2.5\"/>"
         );
     }
 
@@ -134,109 +135,99 @@ impl Canvas {
             .enumerate()
             .filter(|(_, label)| !label.is_empty())
         {
-            self.fill(grade, x, 10, BOX_HEIGHT);
+            self.fill(grade, x, 10, 11);
             self.text(x + 16, 22, "soft", label);
             x += 36 + label.len() * CHARACTER_WIDTH;
         }
-        self.outline(x, 10);
+        self.outline(x, 10, 11);
         self.text(x + 16, 22, "soft", "a check failed");
         self.text(x + 130, 22, "soft", "blank: no data");
-        let notes = [
-            "Each column is one fault.",
-            "A dot marks a blocked link.",
-            "A is the leader when it starts.",
-            "Each box has one stripe per",
-            "node, with A at the top.",
-        ];
-        for (line, note) in notes.iter().enumerate() {
-            self.text(8, link_y(line) + 4, "soft", note);
+        for (line, note) in sketch::LEGEND.iter().enumerate() {
+            self.text(8, LEGEND_HEIGHT + 12 + line * ROW_PITCH, "small soft", note);
         }
     }
 
-    /// Draws the headers. Returns the left edge of each column, and the right edge of the map.
-    fn columns(&mut self, cells: &[Cell]) -> (Vec<usize>, usize) {
-        if cells.iter().any(|cell| cell.group() == LINK_GROUP) {
-            for (index, (from, to)) in LINKS.into_iter().enumerate() {
-                let label = format!("{}→{}", role_name(from), role_name(to));
-                self.text(LABELS_WIDTH - 34, link_y(index) + 4, "small", &label);
+    fn column_header(&mut self, cell: &Cell, x: usize, y: usize) {
+        let (centre, size) = (x + self.box_width / 2, self.box_width.min(SKETCH_SIZE_MAX));
+        self.shapes += &sketch::render(cell, centre, y + size / 2, size);
+        let mut lines: Vec<String> = Vec::new();
+        for word in cell.name.split_inclusive(['/', '-']) {
+            match lines.last_mut() {
+                Some(line) if (line.len() + word.len()) * CHARACTER_WIDTH <= self.box_width => {
+                    *line += word
+                }
+                _ => lines.push(word.to_owned()),
             }
         }
-        let (mut edges, mut x) = (Vec::new(), LABELS_WIDTH);
-        for section in cells.chunk_by(|one, next| one.heading == next.heading) {
-            let heading = section[0].heading;
-            let width = (section.len() * COLUMN_PITCH).max(heading.len() * CHARACTER_WIDTH);
-            self.text(x, HEADINGS_Y, "small head", heading);
-            self.shapes += &format!(
-                "<path class=\"wire\" d=\"M{x} {}h{width}\"/>",
-                HEADINGS_Y + 5
-            );
-            for (index, cell) in section.iter().enumerate() {
-                edges.push(x + index * COLUMN_PITCH);
-                self.column_header(cell, x + index * COLUMN_PITCH);
-            }
-            x += width + SECTION_GAP;
+        self.shapes += "<g text-anchor=\"middle\">";
+        for (number, line) in (1..).zip(&lines) {
+            self.text(centre, y + size + number * LINE_PITCH, "small soft", line);
         }
-        (edges, x)
-    }
-
-    fn column_header(&mut self, cell: &Cell, x: usize) {
-        if cell.group() == LINK_GROUP {
-            for (index, link) in LINKS.iter().enumerate() {
-                let radius = if cell.state.blocked.contains(link) {
-                    4.0
-                } else {
-                    0.7
-                };
-                self.shapes += &format!(
-                    "<circle cx=\"{}\" cy=\"{}\" r=\"{radius}\" class=\"soft\"/>",
-                    x + BOX_WIDTH / 2,
-                    link_y(index)
-                );
-            }
-        } else {
-            self.shapes += &format!(
-                "<text transform=\"translate({} {}) rotate(-90)\" class=\"small\">{}</text>",
-                x + BOX_WIDTH - 2,
-                ROWS_Y - 5,
-                cell.name.rsplit('/').next().unwrap_or_default()
-            );
-        }
+        self.shapes += "</g>";
     }
 
     fn draw_box(&mut self, metric: &Metric, cell: &Cell, streams: &[&Stream], x: usize, y: usize) {
+        let width = self.box_width;
+        let edge = |role: usize| x + role * width / cell.state.nodes;
         let mut tooltip = cell.name.clone();
-        let mut grades = vec![None; cell.state.nodes];
         for stream in streams {
-            if let (Some((grade, value)), Some(slot)) =
-                ((metric.grade)(stream), grades.get_mut(stream.role))
-            {
-                *slot = Some(grade);
-                tooltip += &format!("\n{}: {value}", role_name(stream.role));
+            let Some((grade, value)) = (metric.grade)(stream) else {
+                continue;
+            };
+            let (left, role) = (edge(stream.role), role_name(stream.role));
+            let part = edge(stream.role + 1) - left - 1;
+            self.fill(grade, left, y, part);
+            if part >= VALUE_WIDTH_MIN {
+                let class = if matches!(grade, 1 | 2) {
+                    "small on-bad"
+                } else {
+                    "small on-holder"
+                };
+                self.text(left + 4, y + 11, class, &format!("{role}: {value}"));
             }
-        }
-        let mut top = y;
-        for stripes in grades.chunk_by(PartialEq::eq) {
-            let height = stripes.len() * BOX_HEIGHT / grades.len();
-            if let Some(grade) = stripes[0] {
-                self.fill(grade, x, top, height);
-            }
-            top += height;
+            tooltip += &format!("\n{role}: {value} {}", stream.error_list());
         }
         if streams.iter().any(|stream| stream.has_violation) {
-            self.outline(x, y);
+            self.outline(x, y, width);
         }
         if self.has_tooltips {
             self.shapes += &format!(
-                "<path d=\"M{x} {y}h{COLUMN_PITCH}v{BOX_HEIGHT}H{x}\" opacity=\"0\"><title>{}</title></path>",
+                "<path d=\"M{x} {y}h{width}v{BOX_HEIGHT}H{x}\" opacity=\"0\"><title>{}</title></path>",
                 escape(&tooltip)
             );
         }
     }
-}
 
-/// The centre of a link's row of dots.
-fn link_y(index: usize) -> usize {
-    ROWS_Y - (LINKS.len() - index) * LINK_PITCH
+    /// Draws some cells below `y`, and returns the bottom edge.
+    fn band(
+        &mut self,
+        atlas: &Atlas,
+        metric: &Metric,
+        rows: &[Row<'_>],
+        cells: &[Cell],
+        mut y: usize,
+    ) -> usize {
+        let columns = cells
+            .iter()
+            .zip((LABELS_WIDTH..).step_by(self.box_width + COLUMN_GAP));
+        for (cell, x) in columns.clone() {
+            self.column_header(cell, x, y);
+        }
+        y += HEADER_HEIGHT;
+        for group in rows.chunk_by(|one, next| one.heading() == next.heading()) {
+            self.text(8, y + 12, "small head", &group[0].heading());
+            y += ROW_PITCH;
+            for row in group {
+                self.text(8, y + 12, "small soft", row.store);
+                self.text(112, y + 12, "small", row.level);
+                for (cell, x) in columns.clone() {
+                    self.draw_box(metric, cell, &atlas.streams(*row, &cell.name), x, y);
+                }
+                y += ROW_PITCH;
+            }
+        }
+        y + ROW_PITCH
+    }
 }
 
 /// Renders a heat map in a scrolling container.
@@ -248,33 +239,24 @@ pub(super) fn render(atlas: &Atlas, metric: &Metric, has_tooltips: bool) -> Stri
             .operation
             .is_none_or(|operation| operation == row.operation)
     });
+    let bands = cells.len().div_ceil(BAND_COLUMNS_MAX).max(1);
+    let columns = cells.len().div_ceil(bands).max(1);
     let mut canvas = Canvas {
+        box_width: (WIDTH - LABELS_WIDTH) / columns - COLUMN_GAP,
         has_tooltips,
         ..Canvas::default()
     };
     canvas.legend(metric);
-    let (edges, right) = canvas.columns(&cells);
-    let mut y = ROWS_Y;
-    let section_of = |row: &Row<'_>| (row.operation, row.level == LINEARIZABLE);
-    for section in rows.chunk_by(|one, next| section_of(one) == section_of(next)) {
-        canvas.text(8, y + 12, "small head", &section[0].operation.to_string());
-        for row in section {
-            canvas.text(46, y + 12, "small soft", row.store);
-            canvas.text(108, y + 12, "small", row.level);
-            for (cell, &x) in cells.iter().zip(&edges) {
-                canvas.draw_box(metric, cell, &atlas.streams(*row, &cell.name), x, y);
-            }
-            y += ROW_PITCH;
-        }
-        y += SECTION_GAP;
-    }
+    let y = cells.chunks(columns).fold(LEGEND_HEIGHT, |y, band| {
+        canvas.band(atlas, metric, &rows, band, y)
+    });
     let paths = GRADE_CLASSES.iter().zip(&canvas.grades);
     let paths: Vec<String> = paths
         .map(|(class, data)| format!("<path class=\"{class}\" d=\"{data}\"/>"))
         .collect();
-    let width = right.max(WIDTH_MIN);
+
     format!(
-        "<div class=\"scroll\"><svg width=\"{width}\" height=\"{y}\" viewBox=\"0 0 {width} {y}\" role=\"img\" \
+        "<div class=\"scroll\"><svg width=\"{WIDTH}\" height=\"{y}\" viewBox=\"0 0 {WIDTH} {y}\" role=\"img\" \
          aria-label=\"{}\">{}{}</svg></div>",
         metric.title,
         paths.concat(),

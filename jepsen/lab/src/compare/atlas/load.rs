@@ -13,8 +13,6 @@ use crate::compare::probe::{OperationKind, StoreKind};
 use crate::compare::sample::{Key, Moment, Sample, Side, Span};
 use crate::compare::target::{Call, SelfReport, Target};
 
-/// The level at which stores are compared.
-pub(super) const LINEARIZABLE: &str = "linearizable";
 /// The interval between the calls of a stream, and between a node's self-reports.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The interval of linearizable streams, which is short enough to time an election.
@@ -60,7 +58,7 @@ impl<'a> Load<'a> {
         let probes = self.target.probes();
         let calls = FuturesUnordered::new();
         for (index, probe) in probes.iter().enumerate() {
-            let interval = if probe.level == LINEARIZABLE {
+            let interval = if probe.is_linearizable {
                 LINEARIZABLE_INTERVAL
             } else {
                 INTERVAL

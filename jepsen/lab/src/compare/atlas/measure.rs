@@ -9,7 +9,7 @@ use futures::StreamExt;
 use super::cells::Cell;
 use super::fault::Fault;
 use super::load::Load;
-use super::plan::AtlasPlan;
+use super::plan::StorePlan;
 use super::results::Measurement;
 use super::statistics::Recording;
 use crate::compare::sample::{Moment, Sample, Span};
@@ -25,12 +25,12 @@ const FINAL_READ_CONCURRENCY: usize = 8;
 
 /// Measures `cell`. `dir` is the cluster's directory. After an error, the fault may still be in effect.
 pub(super) async fn measure(
-    plan: &AtlasPlan,
+    plan: &StorePlan,
     target: &dyn Target,
     cell: &Cell,
     dir: &Path,
 ) -> Result<Measurement, LabError> {
-    let (grace, fault_time) = (plan.options.grace, plan.shared.partition_time);
+    let (grace, fault_time) = (plan.grace, plan.fault_time);
     let load = Load::new(target, &cell.name);
     let replica_sets = target.replica_sets().await?;
     let mut samples = Vec::new();
@@ -91,7 +91,7 @@ pub(super) async fn measure(
 /// Runs the load until every call is served, so that no effect of the previous cell remains. Returns the
 /// node ID of each role, starting with the leader.
 async fn warm_up(
-    plan: &AtlasPlan,
+    plan: &StorePlan,
     target: &dyn Target,
     cell: &Cell,
     load: &Load<'_>,
@@ -100,7 +100,7 @@ async fn warm_up(
     let mut nodes: Vec<usize> = (1..=cell.state.nodes).collect();
     let begin = Instant::now();
     loop {
-        let calls = load.run(&nodes, plan.shared.before).await;
+        let calls = load.run(&nodes, plan.base.options.before).await;
         let problem = calls.iter().find_map(|call| call.problem.clone());
         samples.extend(calls);
         if problem.is_none() {

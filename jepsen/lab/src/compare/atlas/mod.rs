@@ -9,10 +9,12 @@ mod fault;
 mod heat_map;
 mod load;
 mod measure;
+mod overview;
 mod plan;
 mod report;
 mod results;
 mod run;
+mod sketch;
 mod statistics;
 #[cfg(test)]
 mod tests;

@@ -8,6 +8,7 @@ use super::cells::{self, Cell};
 use super::fault::check_strace;
 use crate::compare::options::{CompareOptions, ComparePlan, TargetKind};
 use crate::error::LabError;
+use crate::foreign::ForeignStore;
 use crate::hosts::HostsKind;
 
 /// Maximum number of concurrent clusters per store.
@@ -22,7 +23,12 @@ pub struct AtlasOptions {
     pub targets: Vec<TargetKind>,
     /// The names of cells or groups to run; empty means all.
     pub cells: Vec<String>,
-    /// The time from the start of a fault until nodes must meet their obligations.
+    /// The stores that [`TargetKind::Adapter`] stands for.
+    pub adapters: Vec<ForeignStore>,
+    /// The cells or groups that adapters run; empty means the same as `cells`.
+    pub adapter_cells: Vec<String>,
+    /// The time from the start of a fault until nodes must meet their obligations. An adapter that
+    /// declares a longer failover time gets that instead, and faults that are longer by the difference.
     pub grace: Duration,
     /// The number of concurrent clusters per store, from 1 to 8.
     pub jobs: usize,
@@ -43,6 +49,8 @@ pub struct AtlasPlan {
 pub(super) struct StorePlan {
     pub(super) base: ComparePlan,
     pub(super) cells: Vec<Cell>,
+    pub(super) grace: Duration,
+    pub(super) fault_time: Duration,
 }
 
 impl StorePlan {
@@ -64,11 +72,7 @@ impl StorePlan {
         let mut plan = self.base.clone();
         (plan.options.nodes, plan.hosts) = self.layout(cell);
         plan.replication = u8::try_from(cell.state.nodes).expect("the node count is small");
-        let name = format!(
-            "{}-{}",
-            plan.options.target.name(),
-            cell.name.replace('/', "-")
-        );
+        let name = format!("{}-{}", plan.options.label(), cell.name.replace('/', "-"));
         plan.options.dir.extend([CLUSTERS, &name]);
         plan
     }
@@ -119,19 +123,12 @@ impl AtlasPlan {
         options.validate(shared.partition_time)?;
         let selected = cells::select(&options.cells)?;
         let (mut stores, mut skipped) = (Vec::<StorePlan>::new(), Vec::new());
-        for &target in &options.targets {
-            if stores
-                .iter()
-                .any(|store| store.base.options.target == target)
-            {
-                continue;
-            }
-            let base = match ComparePlan::new(CompareOptions {
-                target,
-                ..shared.clone()
-            })
-            .await
-            {
+        let for_adapters = match &options.adapter_cells[..] {
+            [] => selected.clone(),
+            names => cells::select(names)?,
+        };
+        for store in shared.for_stores(&options.targets, &options.adapters)? {
+            let base = match ComparePlan::new(store).await {
                 Err(LabError::Refused { message, hint }) if !stores.is_empty() => {
                     let hint = format!("{hint}; --target quorate measures Quorate alone");
                     return Err(LabError::refused(message, hint));
@@ -139,17 +136,35 @@ impl AtlasPlan {
                 other => other?,
             };
             let mut cells = Vec::new();
-            for cell in &selected {
+            let wanted = if base.options.adapter.is_some() {
+                &for_adapters
+            } else {
+                &selected
+            };
+            for cell in wanted {
                 match unsupported(&base, cell) {
-                    Some(reason) => {
-                        skipped.push(format!("{} on {}: {reason}", cell.name, target.name()))
-                    }
+                    Some(reason) => skipped.push(format!(
+                        "{} on {}: {reason}",
+                        cell.name,
+                        base.options.label()
+                    )),
                     None => cells.push(cell.clone()),
                 }
             }
-            stores.push(StorePlan { base, cells });
+            let grace = options.grace.max(base.options.failover_time());
+            let fault_time = shared.partition_time - options.grace + grace;
+            stores.push(StorePlan {
+                base,
+                cells,
+                grace,
+                fault_time,
+            });
         }
-        if selected.iter().any(|cell| !cell.state.stalled.is_empty()) {
+        if stores
+            .iter()
+            .flat_map(|store| &store.cells)
+            .any(|cell| !cell.state.stalled.is_empty())
+        {
             check_strace().await?;
         }
         let plan = Self {
@@ -193,6 +208,9 @@ impl AtlasPlan {
         );
         if !self.options.cells.is_empty() {
             command += &format!(" --cells {}", self.options.cells.join(","));
+        }
+        if !self.options.adapter_cells.is_empty() {
+            command += &format!(" --adapter-cells {}", self.options.adapter_cells.join(","));
         }
         command.extend(self.stores.iter().map(|store| store.base.adapter_flags()));
         command

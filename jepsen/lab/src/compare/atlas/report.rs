@@ -1,6 +1,5 @@
 //! Renders an atlas as a terminal summary, an HTML page, SVG, CSV and JSON.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use quorate_jepsen::picture::escape;
@@ -8,96 +7,28 @@ use serde_json::{Value as Json, json};
 
 use super::cells::{self, Cell, role_name};
 use super::heat_map::{METRICS, render};
-use super::load::LINEARIZABLE;
-use super::results::{Atlas, Row, SERVED_PERCENT_MIN, Stream, Tally};
+use super::results::{Atlas, SERVED_PERCENT_MIN};
 use crate::compare::files::{or_empty, quoted};
 use crate::compare::page::{head, section, standalone_svg};
-use crate::compare::probe::OperationKind;
 use crate::compare::table::time;
 use crate::error::LabError;
 use crate::run::{RESULTS, write_files};
 
 /// The file with one line per store, cell, level and node.
 pub(super) const CSV: &str = "atlas.csv";
-/// Widens the page, so that a whole heat map fits the first screen.
+/// Widens the page, for the heat maps.
 const WIDE_STYLE: &str = "body{max-width:1500px;padding-top:1em}.lead{max-width:none;margin-bottom:.7em}\
-    .map{padding:.5em}.map svg{max-width:100%;min-width:1000px;height:auto}a{color:var(--done)}";
+    .map{padding:.5em}.map svg{max-width:100%;min-width:1000px;height:auto}a{color:var(--done)}\
+table{width:100%;font-size:.9em}td{padding:.1em .5em}section p.note{max-width:none;margin:.6em 0 0}\
+header p{margin:.3em 0}.bar{display:inline-block;width:9em;height:.7em;background:var(--line)}\
+.bar i{display:block;height:100%;background:var(--done)}";
 
 impl Atlas {
-    /// The headings of [`Atlas::table`].
-    pub const HEADINGS: [&str; 7] = [
-        "STORE",
-        "OPERATION",
-        "LEVEL",
-        "NODES SERVING",
-        "LONGEST GAP THERE",
-        "STALENESS",
-        "LOST",
-    ];
-
     /// The cells that were measured, in the order of the heat map.
     pub(super) fn cells(&self) -> Vec<Cell> {
         let mut cells = cells::all();
         cells.retain(|cell| self.measurements.iter().any(|it| it.cell == cell.name));
         cells
-    }
-
-    /// One row per store and level, summed over the running nodes of all cells.
-    pub fn table(&self) -> Vec<[String; 7]> {
-        let cells = self.cells();
-        let line = |row: Row<'_>| {
-            let streams: Vec<&Stream> = cells
-                .iter()
-                .flat_map(|cell| self.streams(row, &cell.name))
-                .collect();
-            let serving: Tally = streams
-                .iter()
-                .map(|it| it.after_grace.is_served())
-                .collect();
-            let gaps = streams
-                .iter()
-                .filter(|it| it.after_grace.is_served())
-                .map(|it| it.gap_ms);
-            let staleness = streams.iter().filter_map(|it| it.staleness_ms);
-            [
-                row.store.to_owned(),
-                row.operation.to_string(),
-                row.level.to_owned(),
-                serving.to_string(),
-                or_empty(gaps.max().map(|ms| time(ms as f64))),
-                or_empty(staleness.max().map(|ms| time(ms as f64))),
-                or_empty(
-                    streams
-                        .iter()
-                        .filter_map(|it| it.lost)
-                        .reduce(|sum, lost| sum + lost),
-                ),
-            ]
-        };
-        self.rows().into_iter().map(line).collect()
-    }
-
-    fn headline(&self) -> String {
-        let mut text = format!(
-            "Faults: {}, for {} each. Failed checks: {}.",
-            self.cells().len(),
-            time(self.fault_ms as f64),
-            self.violations().len()
-        );
-        let kinds: BTreeSet<bool> = self
-            .measurements
-            .iter()
-            .filter(|it| !it.streams_of(OperationKind::Write, LINEARIZABLE).is_empty())
-            .map(|it| it.has_obligations)
-            .collect();
-        if kinds.len() > 1 {
-            text += &format!(
-                " For linearizable requests, Quorate is ahead in {} of the faults and behind in {}.",
-                self.wins().len(),
-                self.losses().len()
-            );
-        }
-        text
     }
 
     /// The lists of findings that are not empty, each with its title.
@@ -106,6 +37,10 @@ impl Atlas {
             ("Quorate is behind", self.losses()),
             ("Failed checks", self.violations()),
             ("Inconclusive", self.inconclusive_reasons()),
+            (
+                "Quorate has a longer gap, or is behind at a weaker level",
+                self.shortfalls(),
+            ),
             ("Quorate is ahead", self.wins()),
             ("Skipped", self.skipped.clone()),
         ];
@@ -118,10 +53,10 @@ impl Atlas {
             .findings()
             .map(|(title, lines)| format!("{title}:\n  {}\n", lines.join("\n  ")));
         format!(
-            "{}\n{}. {}",
+            "{}\n{}.\n{}",
             String::from_iter(lists),
             self.outcome().name(),
-            self.headline()
+            self.headlines().join("\n")
         )
     }
 
@@ -130,11 +65,12 @@ impl Atlas {
         let mut results = json!(self);
         results["outcome"] = json!(self.outcome().name());
         results["behind"] = json!(self.losses());
+        results["shortfalls"] = json!(self.shortfalls());
         results["ahead"] = json!(self.wins());
         results
     }
 
-    /// A self-contained page that opens with the heat map of the share served.
+    /// A self-contained page that opens with the table by store and level.
     pub fn html(&self) -> String {
         let outcome = self.outcome().name();
         let mut page = head(&format!("Availability atlas: {outcome}"), WIDE_STYLE);
@@ -147,9 +83,14 @@ impl Atlas {
             .collect();
         page += &format!(
             "<body><header><h1>Availability atlas <b class=\"badge {outcome}\">{outcome}</b></h1>\
-             <p class=\"lead\">{}<br>{}</p></header><main>",
-            self.headline(),
-            links.join(" · ")
+             {}<p class=\"lead\">{}</p></header><main><section id=\"overview\">{}</section>",
+            String::from_iter(
+                self.headlines()
+                    .iter()
+                    .map(|line| format!("<p>{}</p>", escape(line)))
+            ),
+            links.join(" · "),
+            self.overview()
         );
         for metric in &METRICS {
             page += &format!(
@@ -176,11 +117,11 @@ impl Atlas {
         );
         let method = format!(
             "<p>Every node has a replica, and gets its own stream of calls at each level, without retries. A node \
-             serves a level if {SERVED_PERCENT_MIN} % of the calls succeed after a grace period of {}. A store is \
+             serves a level if {SERVED_PERCENT_MIN} % of the calls succeed in the {} after the grace period. A store is \
              ahead if it serves linearizable requests at a node where the other does not. Gaps and staleness \
              cover the whole fault; staleness is relative to acknowledged linearizable writes. Point at a box \
              for its name, values and errors, or see <a href=\"{CSV}\">{CSV}</a>.</p><pre>{}</pre>",
-            time(self.grace_ms as f64),
+            time(self.fault_ms.saturating_sub(self.grace_ms) as f64),
             escape(&self.command)
         );
         page + &section("method", "Method", &method) + "</main></body></html>\n"

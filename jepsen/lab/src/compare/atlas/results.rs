@@ -6,7 +6,6 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::cells::role_name;
-use super::load::LINEARIZABLE;
 use crate::compare::probe::OperationKind;
 
 /// The percentage of calls that must succeed for a level to count as served.
@@ -32,6 +31,8 @@ pub(super) struct Measurement {
     pub(super) cell: String,
     /// Whether the store is held to the liveness rules. Only Quorate is.
     pub(super) has_obligations: bool,
+    /// This store's grace period.
+    pub(super) grace_ms: u64,
     /// The node ID of each role.
     pub(super) nodes: Vec<usize>,
     pub(super) streams: Vec<Stream>,
@@ -44,6 +45,9 @@ pub(super) struct Measurement {
 pub(super) struct Stream {
     pub(super) operation: OperationKind,
     pub(super) level: String,
+    /// What the level promises.
+    pub(super) is_linearizable: bool,
+    pub(super) may_lose_writes: bool,
     pub(super) role: usize,
     /// The calls that started during the fault.
     pub(super) during_fault: Tally,
@@ -130,12 +134,16 @@ impl Measurement {
     pub(super) fn summary(&self) -> String {
         let mut text = format!("{} on {}", self.cell, self.store);
         for operation in [OperationKind::Read, OperationKind::Write] {
-            let streams = self.streams_of(operation, LINEARIZABLE);
+            let streams: Vec<&Stream> = self
+                .streams
+                .iter()
+                .filter(|it| it.operation == operation && it.is_linearizable)
+                .collect();
             let served = streams.iter().filter(|it| it.after_grace.is_served());
             let roles: String = served.map(|it| role_name(it.role)).collect();
             if !streams.is_empty() {
                 let roles = if roles.is_empty() { "no node" } else { &roles };
-                text += &format!(", {LINEARIZABLE} {operation}s at {roles}");
+                text += &format!(", linearizable {operation}s at {roles}");
             }
         }
         text.extend(
@@ -154,6 +162,20 @@ pub(super) struct Row<'a> {
     pub(super) store: &'a str,
     pub(super) operation: OperationKind,
     pub(super) level: &'a str,
+    pub(super) is_linearizable: bool,
+    pub(super) may_lose_writes: bool,
+}
+
+impl Row<'_> {
+    /// The name of its group of rows.
+    pub(super) fn heading(&self) -> String {
+        let promise = if self.is_linearizable {
+            "Linearizable"
+        } else {
+            "Weaker"
+        };
+        format!("{promise} {}s", self.operation)
+    }
 }
 
 impl Atlas {
@@ -166,18 +188,15 @@ impl Atlas {
                     store: &measurement.store,
                     operation: stream.operation,
                     level: &stream.level,
+                    is_linearizable: stream.is_linearizable,
+                    may_lose_writes: stream.may_lose_writes,
                 };
                 if !rows.contains(&row) {
                     rows.push(row);
                 }
             }
         }
-        rows.sort_by_key(|row| {
-            (
-                row.level != LINEARIZABLE,
-                row.operation == OperationKind::Read,
-            )
-        });
+        rows.sort_by_key(|row| (!row.is_linearizable, row.operation == OperationKind::Read));
         rows
     }
 

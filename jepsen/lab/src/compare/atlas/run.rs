@@ -124,13 +124,16 @@ async fn work(
     let take_cell = || queue.borrow_mut().next();
     let mut next = take_cell();
     while let Some(first) = next {
-        let mut cluster = RunningCluster::start(store, first).await?;
+        let mut cluster = tokio::select! {
+            cluster = RunningCluster::start(store, first) => cluster?,
+            () = stop.clone() => return Ok(()),
+        };
         let mut has_failed = false;
         while let Some(cell) =
             next.filter(|cell| !has_failed && store.layout(cell) == cluster.layout)
         {
             let result = tokio::select! {
-                result = measure(plan, &*cluster.target, cell, &cluster.dir) => result,
+                result = measure(store, &*cluster.target, cell, &cluster.dir) => result,
                 () = stop.clone() => return cluster.close(keep_data).await,
             };
             let measurement = result.unwrap_or_else(|error| Measurement {

@@ -70,7 +70,16 @@ impl Recording<'_> {
             violations.push(format!("{count} values were read that were never written"));
         }
         // This includes the writes that a frozen node acknowledged earlier, which belong to no stream.
-        if let Some(count @ 1..) = self.lost.as_ref().map(BTreeSet::len) {
+        let durable = self
+            .samples
+            .iter()
+            .filter(|call| !self.probes[call.probe].may_lose_writes);
+        let is_lost = |value: &i64| self.lost.as_ref().is_some_and(|lost| lost.contains(value));
+        if let count @ 1.. = durable
+            .filter_map(|call| call.written)
+            .filter(is_lost)
+            .count()
+        {
             violations.push(format!("{count} acknowledged writes were lost"));
         }
         Measurement {
@@ -78,6 +87,7 @@ impl Recording<'_> {
             cell: self.cell.name.clone(),
             has_obligations: self.services.iter().any(Option::is_some),
             nodes: self.nodes.clone(),
+            grace_ms: self.grace_end.since(self.fault.begin).as_millis() as u64,
             streams,
             violations,
             inconclusive: Vec::new(),
@@ -108,6 +118,8 @@ impl Recording<'_> {
         Stream {
             operation,
             level: self.probes[probe].level.clone(),
+            is_linearizable: self.probes[probe].is_linearizable,
+            may_lose_writes: self.probes[probe].may_lose_writes,
             role,
             during_fault: calls.iter().map(|call| call.is_done()).collect(),
             after_grace: checked.clone().map(|call| call.is_done()).collect(),
@@ -127,8 +139,8 @@ impl Recording<'_> {
 
     fn check_stream(&self, probe: usize, stream: &Stream) -> Vec<String> {
         let mut problems = Vec::from_iter(check_staleness(self.probes[probe].guarantee, stream));
+        let replicas: Vec<usize> = (0..self.nodes.len()).collect();
         if let Some(service) = self.services[probe] {
-            let replicas: Vec<usize> = (0..self.nodes.len()).collect();
             let obligation = self.cell.state.obligation(stream.role, &replicas, service);
             problems.extend(check_service(obligation, stream));
             let claims = self
@@ -139,6 +151,17 @@ impl Recording<'_> {
                 .extend(problem.map(|problem| {
                     format!("served {}, but explain {problem}", stream.after_grace)
                 }));
+        } else if stream.is_linearizable && stream.operation == OperationKind::Write {
+            // Another store's client may call any node, so it must fail only if no node can reach a majority.
+            let must_refuse = |role: &usize| {
+                self.cell
+                    .state
+                    .obligation(*role, &replicas, Service::LinearizableWrite)
+                    == Obligation::Refuse
+            };
+            if replicas.iter().all(must_refuse) {
+                problems.extend(check_service(Obligation::Refuse, stream));
+            }
         }
         problems
     }

@@ -230,3 +230,21 @@ fn errors_stay_text_in_the_page_and_the_csv() {
         r#""Quorate",links/AB-AC,write,"linearizable",A,10,0,5,0,10000,,0,false,"<no ""leader"">""#;
     assert_eq!(atlas.csv().lines().nth(1), Some(expected));
 }
+
+#[test]
+fn levels_are_compared_by_promise_and_not_by_name() {
+    let mut other = measure(|it| it.services = vec![None; 2]);
+    for stream in &mut other.streams {
+        stream.level = "majority".to_owned();
+    }
+    other.streams[0].after_grace.ok = 5;
+    other.streams[2].gap_ms = 100;
+    let atlas = atlas(vec![measure(|_| {}), other]);
+    assert!(
+        atlas.headlines()[1].ends_with("behind in 1. It has a longer gap in 1."),
+        "{}",
+        atlas.summary()
+    );
+    let page = atlas.html();
+    assert!(page.find("<table").unwrap() < page.find("class=\"sketch\"").unwrap());
+}

@@ -3,11 +3,14 @@
 
 use quorate_jepsen::liveness::Obligation;
 
-use super::load::LINEARIZABLE;
 use super::results::{Atlas, Measurement, Stream, Tally};
 use crate::compare::probe::StalenessGuarantee;
+use crate::compare::table::time;
 use crate::compare::target::Claim;
 use crate::results::Outcome;
+
+/// A smaller difference between two gaps can be due to the interval between calls.
+const GAP_DIFFERENCE_MIN_MS: u64 = 500;
 
 pub(super) fn check_staleness(guarantee: StalenessGuarantee, stream: &Stream) -> Option<String> {
     let bound_ms = match guarantee {
@@ -81,48 +84,95 @@ pub(super) fn check_claims<'a>(
     }
 }
 
-/// The linearizable streams that `one` served and `other` did not.
-fn advantages(one: &Measurement, other: &Measurement) -> Vec<String> {
+/// The streams of `other` that can replace `stream`: at the same node, and linearizable if that is.
+fn rivals<'a>(stream: &Stream, other: &'a Measurement) -> Vec<&'a Stream> {
+    let is_rival = |it: &&Stream| {
+        it.operation == stream.operation
+            && it.role == stream.role
+            && (it.is_linearizable || !stream.is_linearizable)
+    };
+    other.streams.iter().filter(is_rival).collect()
+}
+
+/// Describes the linearizable streams, or the other ones, that `one` served and `other` could not replace.
+pub(super) fn advantage(
+    one: &Measurement,
+    other: &Measurement,
+    is_linearizable: bool,
+) -> Option<String> {
     let served = one
         .streams
         .iter()
-        .filter(|it| it.level == LINEARIZABLE && it.after_grace.is_served());
+        .filter(|it| it.is_linearizable == is_linearizable && it.after_grace.is_served());
     let ahead = served.filter(|stream| {
-        let others = other.streams_of(stream.operation, LINEARIZABLE);
-        others
-            .iter()
-            .any(|it| it.role == stream.role && !it.after_grace.is_served())
+        let rivals = rivals(stream, other);
+        !rivals.is_empty() && !rivals.iter().any(|it| it.after_grace.is_served())
     });
-    ahead.map(Stream::name).collect()
+    let streams = Vec::from_iter(ahead.map(Stream::name)).join(", ");
+    (!streams.is_empty()).then(|| {
+        format!(
+            "{}: {} serves, and {} does not: {streams}",
+            one.cell, one.store, other.store
+        )
+    })
+}
+
+/// Describes the stream in which `one` resumed service soonest compared with `other`, if it did in any.
+pub(super) fn shorter_gap(one: &Measurement, other: &Measurement) -> Option<String> {
+    let served = one.streams.iter().filter(|it| it.after_grace.is_served());
+    let gaps = served.filter_map(|stream| {
+        let rivals = rivals(stream, other)
+            .into_iter()
+            .filter(|it| it.after_grace.is_served());
+        let gap_ms = rivals.map(|it| it.gap_ms).min()?;
+        (gap_ms > stream.gap_ms + GAP_DIFFERENCE_MIN_MS).then_some((stream, gap_ms))
+    });
+    let (stream, gap_ms) = gaps.max_by_key(|(stream, gap_ms)| gap_ms - stream.gap_ms)?;
+    let [shorter, longer] = [stream.gap_ms, gap_ms].map(|ms| time(ms as f64));
+    Some(format!(
+        "{}: {} has a gap of {shorter}, and {} of {longer}: {}",
+        one.cell,
+        one.store,
+        other.store,
+        stream.name()
+    ))
 }
 
 impl Atlas {
+    /// Each measurement of Quorate, with each of another store in the same cell.
+    pub(super) fn pairs(&self) -> impl Iterator<Item = (&Measurement, &Measurement)> {
+        let all = &self.measurements;
+        let pairs = all
+            .iter()
+            .flat_map(move |own| all.iter().map(move |other| (own, other)));
+        pairs.filter(|(own, other)| {
+            own.cell == other.cell
+                && own.has_obligations
+                && !other.has_obligations
+                && !other.streams.is_empty()
+        })
+    }
+
     /// The cells in which another store serves linearizable requests at a node where Quorate does not.
     pub(super) fn losses(&self) -> Vec<String> {
-        self.differences(|one, other| !one.has_obligations && other.has_obligations)
+        self.pairs()
+            .filter_map(|(own, other)| advantage(other, own, true))
+            .collect()
     }
 
     /// The opposite of [`Atlas::losses`].
     pub(super) fn wins(&self) -> Vec<String> {
-        self.differences(|one, other| one.has_obligations && !other.has_obligations)
+        self.pairs()
+            .filter_map(|(own, other)| advantage(own, other, true))
+            .collect()
     }
 
-    fn differences(&self, is_compared: fn(&Measurement, &Measurement) -> bool) -> Vec<String> {
-        let all = &self.measurements;
-        let pairs = all
-            .iter()
-            .flat_map(|one| all.iter().map(move |other| (one, other)));
-        let pairs = pairs.filter(|(one, other)| one.cell == other.cell && is_compared(one, other));
-        let lines = pairs.filter_map(|(one, other)| {
-            let streams = advantages(one, other).join(", ");
-            (!streams.is_empty()).then(|| {
-                format!(
-                    "{}: {} serves, and {} does not: {streams}",
-                    one.cell, one.store, other.store
-                )
-            })
-        });
-        lines.collect()
+    /// Where another store does better without failing the run: at a weaker level, or with a shorter gap.
+    pub(super) fn shortfalls(&self) -> Vec<String> {
+        self.pairs()
+            .flat_map(|(own, other)| [advantage(other, own, false), shorter_gap(other, own)])
+            .flatten()
+            .collect()
     }
 
     fn problems(&self, list: fn(&Measurement) -> &[String]) -> Vec<String> {

@@ -23,8 +23,11 @@ use style::STYLE;
 pub fn html(comparison: &Comparison, others: &[Comparison]) -> String {
     let stores: Vec<&Comparison> = std::iter::once(comparison).chain(others).collect();
     let (setup, cut) = (&comparison.setup, &comparison.cut);
-    let outcome = &comparison.outcome;
-    let target = escape(&setup.target);
+    let worst = ["broken", "open"]
+        .into_iter()
+        .find(|name| stores.iter().any(|store| store.outcome == *name));
+    let outcome = worst.unwrap_or("held");
+    let target = summary::store_names(&stores);
     let seconds = time(cut.end_ms - cut.begin_ms);
     let mut page = head(&format!("{target} under a partition: {outcome}"), "");
     page += &format!(
@@ -39,6 +42,7 @@ pub fn html(comparison: &Comparison, others: &[Comparison]) -> String {
         timeout = time(setup.timeout_ms as f64),
     );
     for store in &stores {
+        page += &summary::headline(store);
         let store_suffix = if others.is_empty() {
             String::new()
         } else {

@@ -7,7 +7,7 @@ use quorate_jepsen::picture::escape;
 use super::super::probe::OperationKind;
 use super::super::results::{Comparison, Row, SideStats};
 use super::super::sample::Side;
-use super::super::table::time;
+use super::super::table::{time, writes_lost};
 
 /// A level that served at least this share of calls counts as always available.
 const AVAILABLE_MIN_SHARE: f64 = 0.99;
@@ -36,6 +36,38 @@ fn list(names: &[String]) -> String {
         [one] => one.clone(),
         [rest @ .., last] => format!("{} and {last}", rest.join(", ")),
     }
+}
+
+/// The distinct stores' names, as HTML.
+pub(super) fn store_names(stores: &[&Comparison]) -> String {
+    let mut names = Vec::new();
+    for name in stores.iter().map(|store| escape(&store.setup.target)) {
+        if !names.contains(&name) {
+            names.push(name);
+        }
+    }
+    list(&names)
+}
+
+/// A line that counts a store's lost writes by level.
+pub(super) fn headline(store: &Comparison) -> String {
+    let losses = store
+        .rows
+        .iter()
+        .filter_map(|row| match row.written.as_ref()?.lost {
+            0 => None,
+            lost => Some(format!("<b>{}</b> at {}", writes_lost(lost), level(row))),
+        });
+    let losses = match Vec::from_iter(losses) {
+        _ if store.ledger.last_reads == 0 => "writes were not checked".to_owned(),
+        none if none.is_empty() => writes_lost(0),
+        losses => list(&losses),
+    };
+    format!(
+        "<p><b>{}</b> ({}): {losses}.</p>",
+        escape(&store.setup.target),
+        store.partition_name()
+    )
 }
 
 pub(super) fn render(comparison: &Comparison) -> String {
@@ -112,14 +144,14 @@ fn outage_note(row: &Row, side: Side) -> String {
     }
 }
 
-fn linearizable_write(comparison: &Comparison) -> Option<&Row> {
+fn strongest_write(comparison: &Comparison) -> Option<&Row> {
     let mut rows = comparison.rows.iter();
-    rows.find(|row| row.act == OperationKind::Write && row.level == "linearizable")
+    rows.find(|row| row.act == OperationKind::Write)
 }
 
 fn election(comparison: &Comparison) -> Option<String> {
     let leader = comparison.cut.leader?;
-    let first = part(linearizable_write(comparison)?, Side::Majority).first_after_cut_ms;
+    let first = part(strongest_write(comparison)?, Side::Majority).first_after_cut_ms;
     let after = match first {
         Some(ms) => format!("served its first strong write after {}", time(ms)),
         None => "served no strong write until the heal".to_owned(),
@@ -133,7 +165,7 @@ fn election(comparison: &Comparison) -> Option<String> {
 }
 
 fn recovery(comparison: &Comparison) -> Option<String> {
-    let row = linearizable_write(comparison)?;
+    let row = strongest_write(comparison)?;
     let heal = part(row, Side::Minority).first_after_heal_ms?;
     let mut text = format!(
         "After the heal, the minority side served its first strong write within {}.",

@@ -24,7 +24,7 @@ use super::options::ComparePlan;
 use super::page;
 use super::run::Stage;
 use crate::cluster::Cluster;
-use crate::error::LabError;
+use crate::error::{LabError, unless_stopped};
 use crate::hosts::Link;
 use crate::recovery::recover;
 use crate::regions::{REGIONS, region_of, region_survival};
@@ -100,11 +100,13 @@ pub async fn compare_regions(
     let dir = &plan.options.dir;
     prepare_output_dir(dir, CALLS)?;
     on_stage(Stage::Starting);
-    let cluster = Cluster::start_in_regions(NODES, dir, &plan.program).await?;
-    let result = tokio::select! {
-        result = run_phases(&plan, &cluster, on_stage) => result,
-        () = stop => Err(LabError::refused("the run was interrupted", "")),
-    };
+    let mut stop = std::pin::pin!(stop);
+    let cluster = unless_stopped(
+        Cluster::start_in_regions(NODES, dir, &plan.program),
+        &mut stop,
+    )
+    .await?;
+    let result = unless_stopped(run_phases(&plan, &cluster, on_stage), stop).await;
     cluster.close().await;
     let (calls, problems, lost) = result?;
     let results = RegionResults::from_calls(&calls, problems, lost);

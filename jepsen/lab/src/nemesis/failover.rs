@@ -1,0 +1,122 @@
+//! Holds a fault for its duration and, if it hit the leader, until another node has taken over.
+
+use std::time::{Duration, Instant};
+
+use super::runner::{NemesisContext, NemesisRunner};
+use crate::cluster::POLL_INTERVAL;
+use crate::plan::Plan;
+
+/// How long a fault continues after a failover, so that the new leader serves calls during it.
+const TIME_AFTER_FAILOVER: Duration = Duration::from_millis(500);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A node that is about to be hit, and the ranges that other nodes lead.
+pub(super) struct Leadership {
+    pub(super) node: usize,
+    other_ranges: Vec<u64>,
+}
+
+/// A change of leader during a fault.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Failover {
+    pub(crate) successor: usize,
+    /// The time from the start of the fault until the lab saw the change.
+    pub(crate) after: Duration,
+}
+
+impl NemesisContext {
+    /// The node that leads the most ranges, if any leader is known.
+    pub(super) async fn leadership(&self) -> Option<Leadership> {
+        let mut leaders = self
+            .cluster
+            .leaders(&self.keyspace, &self.cluster.ids())
+            .await;
+        let led = |node: &usize| leaders.values().filter(|it| *it == node).count();
+        let node = leaders.values().copied().max_by_key(led)?;
+        leaders.retain(|_, leader| *leader != node);
+        Some(Leadership {
+            node,
+            other_ranges: leaders.into_keys().collect(),
+        })
+    }
+
+    /// Waits until the other nodes report a new leader for one of a node's ranges.
+    async fn successor(&self, old: &Leadership) -> usize {
+        let mut others = self.cluster.ids();
+        others.retain(|node| *node != old.node);
+        loop {
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+            let mut leaders = self
+                .cluster
+                .leaders(&self.keyspace, &others)
+                .await
+                .into_iter();
+            if let Some((_, leader)) = leaders
+                .find(|(range, leader)| *leader != old.node && !old.other_ranges.contains(range))
+            {
+                return leader;
+            }
+            // The node that responded may be on the minority side of another fault.
+            others.rotate_left(1);
+        }
+    }
+
+    /// Prolongs a run, by at most the failover timeout, until each leader nemesis has caused a failover.
+    pub(crate) async fn wait_for_failovers(&self) {
+        let Plan { options, .. } = &self.plan;
+        let is_pending = || {
+            let faults = self.faults.lock().expect("lock is not poisoned");
+            options.nemeses.iter().enumerate().any(|(number, nemesis)| {
+                self.plan.needs_failover(*nemesis)
+                    && options
+                        .replay
+                        .as_ref()
+                        .is_none_or(|replay| replay.faults.iter().any(|it| it.nemesis == number))
+                    && !faults
+                        .iter()
+                        .any(|it| it.nemesis == *nemesis && it.failover.is_some())
+            })
+        };
+        let begin = Instant::now();
+        while options.timing.duration.is_none()
+            && begin.elapsed() < self.plan.failover_timeout()
+            && is_pending()
+        {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+impl NemesisRunner {
+    /// Waits until the fault is to be healed. `usual` is its duration for a store that fails over quickly.
+    pub(super) async fn hold(&mut self, usual: (Duration, Duration)) {
+        let context = self.context.clone();
+        let plan = &context.plan;
+        let requested = plan.options.timing.duration;
+        let (min, max) = requested.map_or(usual, |range| range.bounds());
+        let (begin, drawn) = (Instant::now(), self.random.between(min, max));
+        let leadership = self
+            .leadership
+            .take()
+            .filter(|_| plan.needs_failover(self.nemesis));
+        let held = async {
+            let mut length = drawn;
+            if let Some(old) = leadership {
+                let limit = requested.map_or(plan.failover_timeout(), |_| drawn);
+                if let Ok(successor) = tokio::time::timeout(limit, context.successor(&old)).await {
+                    let after = begin.elapsed();
+                    self.failover = Some(Failover { successor, after });
+                    length = drawn.max(limit.min(after + TIME_AFTER_FAILOVER));
+                }
+            } else if requested.is_none() && !self.nemesis.targets_leader() {
+                length += plan.declared_failover_time();
+            }
+            tokio::time::sleep(length.saturating_sub(begin.elapsed())).await;
+            self.extension = length - drawn;
+        };
+        tokio::select! {
+            () = held => {}
+            _ = self.stopped.wait_for(|stopped| *stopped) => {}
+        }
+    }
+}

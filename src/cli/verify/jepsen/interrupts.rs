@@ -1,0 +1,24 @@
+//! The signals at which the lab stops and cleans up.
+
+use rustix::process::Signal;
+
+use crate::cli::error::CliError;
+use crate::cli::signal::{ForwardedSignals, is_termination};
+
+/// The termination signals and, unless the process runs under `nohup`, SIGHUP.
+pub(super) struct Interrupts(ForwardedSignals);
+
+impl Interrupts {
+    pub(super) fn listen() -> Result<Self, CliError> {
+        ForwardedSignals::for_command().map(Self)
+    }
+
+    pub(super) async fn next(&mut self) {
+        loop {
+            let signal = self.0.next().await;
+            if signal == Signal::HUP || is_termination(signal) {
+                return;
+            }
+        }
+    }
+}

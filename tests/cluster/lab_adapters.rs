@@ -1,0 +1,237 @@
+//! Adapters: failovers, recovery, declared levels, `check-adapter`, interruptions, and MongoDB.
+
+use std::path::Path;
+use std::process::Output;
+
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::harness::{READY_TIMEOUT, quorate_command, signal, wait_until};
+use crate::lab_stores::{jepsen, results};
+use crate::tools::require;
+
+/// The client of a correct counter and of registers without `cas`, stored in files. Its argument is a shell
+/// command that runs before each call, and can change `leader` or respond by itself.
+const CLIENT: &str = r#"cd "$(dirname "$0")"; leader=1
+while read -r call; do
+    key=${call#*key\":}; key=key${key%%,*}; value=${call##*:}; value=${value%?}
+    eval "$1"
+    case $call in
+        *leader*) value=$leader;;
+        *add*) echo "$value" >>"$key";;
+        *write*) echo "$value" >"$$" && mv "$$" "$key";;
+        *read*) value=null; [ ! -s "$key" ] || while read -r n; do value=$((${value#null} + n)); done <"$key";;
+    esac
+    echo "{\"type\":\"ok\",\"value\":$value}"
+done"#;
+const RUN: &str = "run --hosts=proxy --nodes=3 --clients=3 --rate=60 --time=2s --workload=counter";
+
+/// Writes an adapter with [`CLIENT`] into `dir`, and returns the flag that selects it.
+fn adapter(dir: &Path, name: &str, hook: &str, levels: &str) -> String {
+    std::fs::write(dir.join("client"), CLIENT).unwrap();
+    let (file, client) = (
+        dir.join("adapter.toml"),
+        format!("sh {{dir}}/client '{hook}'"),
+    );
+    std::fs::write(
+        &file,
+        format!("name = {name:?}\nnode = 'cat'\nclient = {client:?}\n{levels}"),
+    )
+    .unwrap();
+    format!("--adapter={}", file.display())
+}
+
+fn run(arguments: &str, hook: &str, exit_code: i32) -> Value {
+    let dir = TempDir::new().unwrap();
+    let (store, out) = (
+        adapter(dir.path(), "files", hook, ""),
+        dir.path().join("out"),
+    );
+    results(
+        &out,
+        &jepsen(&out, &format!("{RUN} {arguments}"), &[&store]),
+        exit_code,
+    )
+}
+
+fn assert_prints(output: &Output, expected: &str) {
+    assert!(
+        !output.status.success() && format!("{output:?}").contains(expected),
+        "{output:?}"
+    );
+}
+
+#[test]
+fn leader_fault_lasts_until_the_failover() {
+    // The lab asks for the leader at most four times a second.
+    let hook = "case $call in *leader*) asked=$((asked + 1)); [ $asked -lt 20 ] || leader=2;; esac";
+    let results = run("--nemesis=kill-leader", hook, 0);
+    assert_eq!(results["faults"][0]["successor"], 2, "{results}");
+    assert!(
+        results["faults"][0]["failover_ms"].as_u64() > Some(4_000),
+        "{results}"
+    );
+}
+
+#[test]
+fn run_without_a_failover_is_inconclusive() {
+    for limit in ["--failover-timeout", "--fault-time"] {
+        let results = run(
+            &format!("--nemesis=kill-leader --fault-interval=100ms {limit}=500ms"),
+            "",
+            2,
+        );
+        assert!(results["doubts"].to_string().contains(limit), "{results}");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn store_that_accepts_no_write_at_the_end_fails() {
+    let results = run(
+        "--nemesis=kill",
+        r#"case $call in *write*) echo "{\"type\":\"fail\"}"; continue;; esac"#,
+        1,
+    );
+    assert_eq!(results["headline"], "the store did not recover");
+}
+
+#[test]
+fn check_names_the_failed_step_and_shows_standard_error() {
+    for (hook, levels, expected) in [
+        ("", "", "FAILED  register: cas"),
+        (
+            "case $call in *write*) echo no such table >&2; exit;; esac",
+            "",
+            "| no such table",
+        ),
+        ("", "reads = []", "1 to 8 distinct levels"),
+        (
+            "",
+            "reads = [{level = 'a', promise = 'fresh'}]",
+            "bounded:AGE",
+        ),
+    ] {
+        let dir = TempDir::new().unwrap();
+        let store = adapter(dir.path(), "files", hook, levels);
+        assert_prints(
+            &jepsen(
+                &dir.path().join("out"),
+                "check-adapter --hosts=proxy",
+                &[&store],
+            ),
+            expected,
+        );
+    }
+}
+
+#[test]
+fn unsupported_consistency_is_rejected_before_the_run() {
+    let dir = TempDir::new().unwrap();
+    assert_prints(
+        &jepsen(
+            dir.path(),
+            "run --hosts=proxy --workload=append --consistency=snapshot",
+            &[],
+        ),
+        "snapshot-isolation",
+    );
+}
+
+#[test]
+fn atlas_holds_each_adapter_to_its_own_promises() {
+    let dirs = [(); 3].map(|()| TempDir::new().unwrap());
+    let hook = "[ $QUORATE_LAB_WRITE_LEVEL = safe ] || key=discarded";
+    let [first, second] = [(0, "durable"), (1, "none")].map(|(index, promise)| {
+        let levels = format!("failover = '{index}s'\nwrites = [{{level = 'safe', promise = 'durable'}}, {{level = 'fast', promise = '{promise}'}}]");
+        adapter(dirs[index].path(), promise, hook, &levels)
+    });
+    let arguments = "compare --all-partitions --hosts=proxy --target=adapter --cells=links/none --before=1s --grace=500ms --cut-time=3500ms";
+    let out = dirs[2].path();
+    let output = jepsen(out, arguments, &[&first, &second]);
+    assert_prints(&output, "writes lost at fast, as that level permits");
+    let results = results(out, &output, 1);
+    for (index, violations, grace_ms) in [(0, 1, 500), (1, 0, 1_000)] {
+        let measurement = &results["measurements"][index];
+        assert_eq!(
+            measurement["violations"].as_array().unwrap().len(),
+            violations,
+            "{output:?}"
+        );
+        assert_eq!(measurement["grace_ms"], grace_ms);
+    }
+}
+
+#[tokio::test]
+async fn signal_during_the_start_leaves_no_process() {
+    for (arguments, name) in [
+        ("run", "HUP"),
+        ("check-adapter", "INT"),
+        ("compare --target=adapter", "INT"),
+        (
+            "compare --target=adapter --all-partitions --cells=links/none",
+            "HUP",
+        ),
+    ] {
+        let dir = TempDir::new().unwrap();
+        let roles = ["node", "client"];
+        let mut command = quorate_command();
+        command
+            .current_dir(dir.path())
+            .arg("jepsen")
+            .args(arguments.split(' '))
+            .arg("--hosts=proxy");
+        command
+            .args(roles.map(|role| format!("--{role}=sh -c 'sleep 120 & echo $! >>{role}; wait'")));
+        // Under `nohup`, the lab inherits an ignored SIGHUP. A handler is not inherited.
+        let _hangup =
+            tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).unwrap();
+        let mut lab = command.kill_on_drop(true).spawn().unwrap();
+        let pids =
+            || roles.map(|role| std::fs::read_to_string(dir.path().join(role)).unwrap_or_default());
+        wait_until("the adapter to start", READY_TIMEOUT, async || {
+            !pids().contains(&String::new())
+        })
+        .await;
+        signal(lab.id().unwrap(), name);
+        let status = tokio::time::timeout(READY_TIMEOUT / 4, lab.wait())
+            .await
+            .expect(arguments);
+        assert_eq!(status.unwrap().code(), Some(2), "{arguments}");
+        let is_gone = |pid: &str| !Path::new(&format!("/proc/{pid}/exe")).exists();
+        wait_until(arguments, READY_TIMEOUT, async || {
+            pids().concat().lines().all(is_gone)
+        })
+        .await;
+    }
+}
+
+#[test]
+#[ignore = "slow; needs root, python and mongodb"]
+fn mongodb_loses_writes_only_at_its_unsafe_level() {
+    require("mongod", &["--version"], "mongod in PATH");
+    let store = concat!(
+        "--adapter=",
+        env!("CARGO_MANIFEST_DIR"),
+        "/jepsen/lab/examples/mongodb.toml"
+    );
+    let dir = TempDir::new().unwrap();
+    let check = jepsen(
+        &dir.path().join("check"),
+        "check-adapter --workload=set,counter",
+        &[store],
+    );
+    assert!(check.status.success(), "{check:?}");
+    for (level, exit_code) in [("w:1", 1), ("majority", 0)] {
+        let arguments = format!(
+            "run --nodes=3 --time=25s --rate=40 --workload=set --nemesis=isolate-leader --write-level={level}"
+        );
+        let out = dir.path().join("run");
+        let results = results(&out, &jepsen(&out, &arguments, &[store]), exit_code);
+        assert_eq!(
+            results["check"]["anomalies"]["lost"].is_u64(),
+            level == "w:1",
+            "{results}"
+        );
+    }
+}
