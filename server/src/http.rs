@@ -86,13 +86,30 @@ pub fn serve_http(
     listener: Listener,
     stopped: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, ()> {
+    serve_routes(
+        router(gateway.clone(), metrics),
+        &gateway,
+        allowlist,
+        listener,
+        stopped,
+    )
+}
+
+/// Serves `routes` behind the auth middleware.
+pub(crate) fn serve_routes(
+    routes: Router,
+    gateway: &Gateway,
+    allowlist: Allowlist,
+    listener: Listener,
+    stopped: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, ()> {
     let (allowlist, is_secure) = (Arc::new(allowlist), listener.is_secure());
     let auth = PageAuth {
         gateway: gateway.clone(),
         allowlist: allowlist.clone(),
         is_secure,
     };
-    let pages = router(gateway, metrics).layer(from_fn_with_state(auth, authorize_page));
+    let pages = routes.layer(from_fn_with_state(auth, authorize_page));
     let service = PortService {
         name: "http",
         // The TLS handshake offers only HTTP/1.1.

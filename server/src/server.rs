@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::environment::{Clock, OffsetClock, Randomness, SystemClock, SystemRandomness};
-use quorate_cluster::transport::{GrpcTransport, PeerService, TransportOptions};
+use quorate_cluster::transport::{GrpcTransport, PeerService, SharedTransport, TransportOptions};
 use quorate_etcd::EtcdOptions;
 use quorate_eventual::{EventualError, EventualNode, EventualOptions};
 use quorate_gateway::access::middleware::audit_peer_refusals;
@@ -41,6 +41,7 @@ use crate::address::HostPort;
 use crate::allowlist::Allowlist;
 use crate::audit::log::{AuditLog, Limits as AuditLimits};
 use crate::certificates;
+use crate::dev_network::DevTransport;
 use crate::jwt_keys::{self, JwtSource};
 use crate::node_load;
 use crate::notify::{self, ServiceState};
@@ -104,6 +105,8 @@ pub struct ServerOptions {
     pub peers: Vec<PeerOptions>,
     /// Relay addresses through which to dial nodes, by node ID.
     pub detours: Vec<(u64, HostPort)>,
+    /// The directory of the `quorate dev` cluster that this node belongs to. Enables [`crate::dev_network`].
+    pub dev_cluster: Option<PathBuf>,
     /// A file with an offset in milliseconds to apply to this node's clock.
     pub clock_offset_file: Option<PathBuf>,
     /// A file that lists disk faults to inject. If set, the disk also holds back unsynced writes.
@@ -250,6 +253,7 @@ struct Node {
     raft: RaftNode,
     eventual: EventualNode,
     gateway: Gateway,
+    dev_transport: Option<Arc<DevTransport>>,
     _lock: Box<dyn DirLock>,
 }
 
@@ -357,9 +361,13 @@ async fn serve(
         listeners.grpc,
         until(stopped.clone()),
     ));
-    let pages = crate::serve_http(
-        node.gateway.clone(),
-        metrics.clone(),
+    let mut routes = crate::router(node.gateway.clone(), metrics.clone());
+    if let Some(transport) = node.dev_transport.clone() {
+        routes = crate::console::with_partitions(routes, node.gateway.clone(), transport);
+    }
+    let pages = crate::http::serve_routes(
+        routes,
+        &node.gateway,
         options.http_allowlist.clone(),
         listeners.http,
         until(stopped.clone()),
@@ -534,10 +542,18 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
     let engine = Engine::open(disk.clone(), &dir, engine_options)
         .map_err(|source| ServerError::Engine { dir, source })?;
     let randomness = Arc::new(SystemRandomness);
+    let mut transport: SharedTransport = GrpcTransport::new(transport);
+    let mut dev_transport = None;
+    if let Some(dir) = options.dev_cluster.clone() {
+        let opened = DevTransport::open(dir.clone(), options.id, transport)
+            .map_err(|source| ServerError::Dir { dir, source })?;
+        dev_transport = Some(opened.clone());
+        transport = opened;
+    }
     let seams = Environment {
         clock: clock(options),
         randomness: randomness.clone(),
-        transport: GrpcTransport::new(transport),
+        transport,
         disk,
     };
     let raft = RaftNode::start(raft_options(options), seams, log, engine).await?;
@@ -572,6 +588,7 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
         raft,
         eventual,
         gateway,
+        dev_transport,
         _lock: lock,
     })
 }

@@ -333,7 +333,7 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         ));
     }
     match cli.command {
-        Command::Dev(args) => dev::run(args).await,
+        Command::Dev(args) => dev::run(args, global.output()).await,
         Command::Server(mut args) => {
             args.certs_dir = global.certs_dir();
             server::run(*args).await

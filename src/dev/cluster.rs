@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_server::dev_network::{DevNetwork, NETWORK_FILE};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval_at, sleep_until};
@@ -70,6 +71,20 @@ pub async fn run<F: Future<Output = ()>>(
         folder.last_ports(),
         &dir,
     )?;
+    let network = DevNetwork {
+        nodes: topology
+            .nodes
+            .iter()
+            .map(|node| node.http.to_string())
+            .collect(),
+        certs_dir: certs_dir.clone(),
+        user: secure::DEV_USER.to_owned(),
+        links: Vec::new(),
+    };
+    network
+        .write(&dir)
+        .map_err(|error| DevError::file("write", dir.join(NETWORK_FILE), error))?;
+    topology.network_dir = Some(dir.clone());
     topology.certs_dir = certs_dir;
     for node in topology.nodes.iter().filter(|node| node.etcd.is_none()) {
         console.warn(&format!(

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_client::{atomic_file, private_files};
+use quorate_server::dev_network::NETWORK_FILE;
 use quorate_storage::disk::RealDisk;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -54,7 +55,14 @@ impl ClusterDir {
             let is_node = name
                 .strip_prefix("node-")
                 .is_some_and(|id| id.parse::<u64>().is_ok());
-            is_node || [LOCK_NAME, DESCRIPTION_NAME, super::secure::DIR].contains(&name)
+            is_node
+                || [
+                    LOCK_NAME,
+                    DESCRIPTION_NAME,
+                    NETWORK_FILE,
+                    super::secure::DIR,
+                ]
+                .contains(&name)
         };
         // Best effort: each node logs a warning if it cannot make its own data private.
         let _ = private_files::restrict_entries(dir, is_own);
@@ -132,6 +140,12 @@ impl ClusterDir {
         }
         Ok(())
     }
+}
+
+/// Whether a `quorate dev` is running in this directory.
+pub fn is_running(dir: &Path) -> bool {
+    File::open(dir.join(LOCK_NAME))
+        .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 /// The data directory of a node.

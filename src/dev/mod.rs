@@ -12,6 +12,7 @@ mod secure;
 mod topology;
 
 pub use cluster::{Console, DevOptions, quoted, run};
+pub use cluster_dir::is_running;
 pub use error::DevError;
 pub use secure::DEV_USER;
 pub use topology::{DEV_NODES_MAX, NodePlan, Topology};

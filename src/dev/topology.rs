@@ -39,6 +39,8 @@ pub struct Topology {
     pub nodes: Vec<NodePlan>,
     /// The directory with the certificates of the nodes and the initial user, or `None` without TLS.
     pub certs_dir: Option<PathBuf>,
+    /// The directory with the network file, or `None` if the cluster cannot be partitioned.
+    pub network_dir: Option<PathBuf>,
 }
 
 impl Topology {
@@ -89,6 +91,7 @@ impl Topology {
         Ok(Self {
             nodes: plans.collect(),
             certs_dir: None,
+            network_dir: None,
         })
     }
 
@@ -132,6 +135,11 @@ impl Topology {
         arguments.extend(node.etcd.map(|etcd| format!("--etcd-listen={etcd}")));
         let certs = self.certs_dir.as_ref();
         arguments.extend(certs.map(|dir| format!("--certs-dir={}", dir.display())));
+        arguments.extend(
+            self.network_dir
+                .iter()
+                .map(|dir| format!("--dev-cluster={}", dir.display())),
+        );
         let peers = self.nodes.iter().filter(|peer| peer.id != node.id);
         arguments.extend(peers.map(|peer| format!("--peer={}={}", peer.id, peer.listen)));
         arguments

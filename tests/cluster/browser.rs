@@ -158,6 +158,25 @@ impl Browser {
         }
     }
 
+    /// Switches to a desktop window.
+    pub fn widen(&mut self) {
+        let desktop =
+            json!({"width": 1160, "height": 820, "deviceScaleFactor": 1, "mobile": false});
+        self.call("Emulation.setDeviceMetricsOverride", desktop);
+    }
+
+    /// Clicks with the mouse in the middle of the element with this `aria-label`.
+    pub fn click(&mut self, label: &str) {
+        let point = self.evaluate(&format!(
+            "(({{x, y, width, height}}) => [x + width / 2, y + height / 2])\
+             (document.querySelector('[aria-label={label:?}]').getBoundingClientRect())"
+        ));
+        for kind in ["mousePressed", "mouseReleased"] {
+            let event = json!({"type": kind, "x": point[0], "y": point[1], "button": "left", "clickCount": 1});
+            self.call("Input.dispatchMouseEvent", event);
+        }
+    }
+
     /// Saves a screenshot as `target/tmp/console/NAME.png`.
     pub fn screenshot(&mut self, name: &str) {
         let screenshot = self.call("Page.captureScreenshot", json!({}));

@@ -35,6 +35,7 @@ mod config_instances;
 mod configuration;
 mod console;
 mod crashes;
+mod dev_partitions;
 mod disks;
 mod divergence;
 mod doc_examples;

@@ -2,7 +2,7 @@
 //! nothing about the cluster.
 
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::{Extensions, HeaderMap, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 
 const HTML: &str = "text/html; charset=utf-8";
@@ -32,22 +32,24 @@ files! {
     "/console/configuration.js": SCRIPT, "configuration.js";
     "/console/rollout.js": SCRIPT, "rollout.js";
     "/console/flags.js": SCRIPT, "flags.js";
+    "/console/partitions.js": SCRIPT, "partitions.js";
     "/console/heat.js": SCRIPT, "heat.js";
     "/console/metrics.js": SCRIPT, "metrics.js";
     "/console/traffic.js": SCRIPT, "traffic.js";
 }
 
 /// Serves the file at a path, or `304 Not Modified` if the browser's ETag matches.
-pub(super) async fn serve_file(uri: Uri, headers: HeaderMap) -> Response {
+pub(super) async fn serve_file(uri: Uri, headers: HeaderMap, extensions: Extensions) -> Response {
     let file = FILES.iter().find(|(path, ..)| *path == uri.path());
     let Some((_, kind, text)) = file else {
         return StatusCode::NOT_FOUND.into_response();
     };
+    let text = super::partitions::replacement(uri.path(), &extensions).unwrap_or(*text);
     let tag = format!("\"{:08x}\"", crc32fast::hash(text.as_bytes()));
     let is_cached = headers.get(IF_NONE_MATCH).is_some_and(|etag| *etag == *tag);
     let cache_headers = [(ETAG, tag), (CACHE_CONTROL, "no-cache".to_owned())];
     if is_cached {
         return (StatusCode::NOT_MODIFIED, cache_headers).into_response();
     }
-    (cache_headers, [(CONTENT_TYPE, *kind)], *text).into_response()
+    (cache_headers, [(CONTENT_TYPE, *kind)], text).into_response()
 }

@@ -11,6 +11,7 @@ mod files;
 mod flags;
 mod json;
 mod keys;
+mod partitions;
 pub(crate) mod query;
 mod ranges;
 mod request;
@@ -28,6 +29,7 @@ use quorate_gateway::Gateway;
 
 pub(crate) use self::data::PAGES as DATA_PAGES;
 pub(crate) use self::files::PATHS as FILE_PATHS;
+pub(crate) use self::partitions::with_partitions;
 
 /// The content security policy: the page may load only its own files and call only its own node, and may not
 /// be framed.

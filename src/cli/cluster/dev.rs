@@ -7,8 +7,10 @@ use std::sync::Arc;
 use clap::Args;
 use tokio::sync::Mutex;
 
+use super::dev_links::{self, LinkCommand};
 use crate::cli::error::CliError;
 use crate::cli::global::ENDPOINT_DEFAULT;
+use crate::cli::output::Output;
 use crate::cli::saved_context::SavedContexts;
 use crate::cli::signal::stop_signals;
 use crate::dev::{self, Console, DEV_USER, DevOptions, Topology, quoted};
@@ -21,15 +23,18 @@ const ETCD_PORT_DEFAULT: u16 = 2379;
   quorate dev
   quorate dev --secure --dir /tmp/secure
   quorate dev --nodes 5 --dir /tmp/cluster --port 0 --ready-file ready.json
+  quorate dev partition 1 2,3   # in another terminal; `quorate dev heal` undoes it
 
 Node N listens on PORT+2(N-1) for gRPC and on the next port for HTTP. Ctrl-C stops all nodes. The
 data in DIR is kept, and the same command restarts the cluster.")]
 pub(in crate::cli) struct DevArgs {
+    #[command(subcommand)]
+    command: Option<LinkCommand>,
     /// Number of nodes
     #[arg(long, value_name = "N", default_value = "3")]
     nodes: u16,
     /// Data directory for all nodes
-    #[arg(long, value_name = "DIR", default_value = "quorate-dev")]
+    #[arg(long, value_name = "DIR", default_value = "quorate-dev", global = true)]
     dir: PathBuf,
     /// First port; 0 picks free ports
     #[arg(long, value_name = "PORT", default_value = "7450")]
@@ -46,7 +51,11 @@ pub(in crate::cli) struct DevArgs {
     ready_file: Option<PathBuf>,
 }
 
-pub(in crate::cli) async fn run(args: DevArgs) -> Result<(), CliError> {
+pub(in crate::cli) async fn run(args: DevArgs, output: Output) -> Result<(), CliError> {
+    if let Some(command) = args.command {
+        return dev_links::run(command, &args.dir, output).await;
+    }
+
     // Shared between the waits for the first and the second signal.
     let signals = Arc::new(Mutex::new(stop_signals()?));
     let options = DevOptions {
@@ -117,7 +126,7 @@ fn welcome(topology: &Topology, pids: &[u32], program: &str, has_context: bool) 
     };
     let scheme = if certs.is_some() { "https" } else { "http" };
     let console = topology.nodes.first().map_or(String::new(), |node| {
-        format!("Console, in a browser: {scheme}://{}/\n\n", node.http)
+        format!("Console, in a browser: {scheme}://{0}/\nPartition this cluster: {scheme}://{0}/#/partitions\n\n", node.http)
     });
     let first = certs.map_or(String::new(), |dir| {
         format!("  export QUORATE_CERTS_DIR={dir} QUORATE_USER={DEV_USER}\n")

@@ -1,33 +1,22 @@
 //! `quorate metrics`: fetches a node's metrics from its HTTP port.
 
-use std::error::Error;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use clap::Args;
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::client::conn::http1;
-use hyper::header::{ACCEPT, AUTHORIZATION, HOST};
+use hyper::header::{ACCEPT, AUTHORIZATION};
 use hyper::{Request, StatusCode};
-use hyper_util::rt::TokioIo;
 use quorate_client::connection::AccessToken;
-use quorate_client::limits::CONNECT_TIMEOUT;
 use quorate_proto::v1::NodeStatus;
-use quorate_tls::{Connector, Credentials};
-use quorate_types::chain;
+use quorate_server::http_client;
+use quorate_tls::Credentials;
 use serde_json::{Map, Value, json};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
-
-/// Maximum response size, in bytes.
-const METRICS_MAX_BYTES: usize = 64 << 20;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
@@ -97,52 +86,17 @@ pub(in crate::cli) async fn fetch(
     credentials: Option<Arc<Credentials>>,
     token: Option<AccessToken>,
 ) -> io::Result<String> {
-    let mut request = Request::get("/metrics")
-        .header(HOST, address)
-        .header(ACCEPT, "text/plain");
+    let mut request = Request::get("/metrics").header(ACCEPT, "text/plain");
     if let Some(AccessToken(token)) = token {
         request = request.header(AUTHORIZATION, format!("Bearer {token}"));
     }
-    let request = request.body(Empty::new()).map_err(io::Error::other)?;
-    let Some(credentials) = credentials else {
-        let fetched = exchange(TcpStream::connect(address).await?, request).await;
-        return fetched.map_err(|error| io::Error::other(chain(&*error)));
-    };
-    let uri = format!("https://{address}");
-    let uri = uri.parse().map_err(io::Error::other)?;
-    let connector = Connector::to_http(credentials, CONNECT_TIMEOUT);
-    let stream = connector.connect(uri).await.map_err(io::Error::other)?;
-    exchange(stream, request).await.map_err(|error| {
-        // With TLS 1.3, a rejected client certificate shows up as an I/O error after the handshake.
-        let cause = error.source().and_then(|cause| cause.downcast_ref());
-        io::Error::other(match cause {
-            Some(cause) => connector.explain(cause, address),
-            None => chain(&*error),
-        })
-    })
-}
-
-/// Sends one request and returns the body of its response, which must have the status 200.
-async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
-    request: Request<Empty<Bytes>>,
-) -> Result<String, Box<dyn Error + Send + Sync>> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    let fetched = async {
-        let response = sender.send_request(request).await?;
-        let (version, status) = (response.version(), response.status());
-        if status != StatusCode::OK {
-            return Err(format!("it answered `{version:?} {status}`").into());
-        }
-        let body = Limited::new(response.into_body(), METRICS_MAX_BYTES);
-        let body = body.collect().await?.to_bytes();
-        Ok(String::from_utf8_lossy(&body).into_owned())
-    };
-    tokio::select! {
-        // The connection's error is more specific than that of the request that it cancels.
-        biased;
-        Err(error) = connection => Err(error.into()),
-        fetched = fetched => fetched,
+    let response = http_client::send(address, credentials, request, String::new()).await?;
+    match response.status() {
+        StatusCode::OK => Ok(response.into_body()),
+        status => Err(io::Error::other(format!(
+            "it answered `{:?} {status}`",
+            response.version()
+        ))),
     }
 }
 
@@ -167,14 +121,18 @@ mod tests {
     use super::*;
 
     /// The result of a request to a server that sends `response`.
-    async fn body(response: &str) -> Result<String, Box<dyn Error + Send + Sync>> {
-        let (client, mut server) = tokio::io::duplex(1024);
+    async fn body(response: &str) -> io::Result<String> {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+        let address = listener.local_addr()?.to_string();
         let respond = async {
+            let (mut server, _) = listener.accept().await.unwrap();
             server.read_u8().await.unwrap();
             server.write_all(response.as_bytes()).await.unwrap();
             server.shutdown().await.unwrap();
+            // Closing a socket with unread data would reset the connection.
+            server
         };
-        tokio::join!(exchange(client, Request::default()), respond).0
+        tokio::join!(fetch(&address, None, None), respond).0
     }
 
     #[tokio::test]

@@ -3,6 +3,7 @@
 pub(super) mod advise;
 pub(super) mod backup;
 pub(super) mod dev;
+mod dev_links;
 pub(super) mod explain;
 pub(super) mod keyspace;
 pub(super) mod link;

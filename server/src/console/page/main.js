@@ -5,6 +5,7 @@ import { configuration } from "./configuration.js";
 import { flags } from "./flags.js";
 import { find, key, keys } from "./keys.js";
 import { HttpError, command, el, send, show, token } from "./page.js";
+import { devPages } from "./partitions.js";
 import { ranges } from "./ranges.js";
 import { traffic } from "./traffic.js";
 
@@ -14,7 +15,7 @@ const REFRESH_MS = 2000;
 const DONE_SHOWN = 10000;
 
 // Keyed by the first URL segment after `#/`. Each takes the other segments and returns its refresh delay.
-const pages = { "": cluster, keys, key, ranges, traffic, config: configuration, flags };
+const pages = { ...devPages, "": cluster, keys, key, ranges, traffic, config: configuration, flags };
 /** Submit handlers, by form name. */
 const forms = { find, login, sure };
 

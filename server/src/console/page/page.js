@@ -68,6 +68,7 @@ export const token = {
 /** Sends a request to this node, with the access token if there is one. */
 export async function send(path, options) {
   const headers = { "quorate-console": "1" };
+  if (options?.body) headers["content-type"] = "application/json";
   if (token.get()) headers.authorization = `Bearer ${token.get()}`;
   const response = await fetch(path, { headers, ...options });
   if (response.ok) return response;

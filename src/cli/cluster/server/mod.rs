@@ -100,6 +100,9 @@ pub struct ServerArgs {
     /// Dial a node through a relay instead of at its advertised address; may be repeated
     #[arg(long = "detour", value_name = "ID=HOST:PORT", value_parser = parse_detour, hide = true)]
     pub detours: Vec<(u64, HostPort)>,
+    /// Directory of the `quorate dev` cluster whose partitions and delays this node applies
+    #[arg(long, value_name = "DIR", hide = true)]
+    pub dev_cluster: Option<PathBuf>,
     /// File with an offset in milliseconds to apply to this node's clock (for tests)
     #[arg(long, value_name = "FILE", hide = true)]
     pub clock_offset_file: Option<PathBuf>,
@@ -333,6 +336,7 @@ impl ServerArgs {
                 .unwrap_or(PROGRESS_INTERVAL_DEFAULT),
             peers,
             detours: self.detours,
+            dev_cluster: self.dev_cluster,
             clock_offset_file: self.clock_offset_file,
             disk_fault_file: self.disk_fault_file,
             kept_entries: self.kept_entries,

@@ -1,0 +1,192 @@
+//! Partitions and delays between the nodes of `quorate dev`.
+//!
+//! A file in the cluster's directory lists the nodes and the faulty links. A change rewrites it, and then asks
+//! each node to reload it. Nodes apply the faults to the messages that they send (`transport`), so a healthy
+//! cluster needs neither proxies nor polling.
+
+mod transport;
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use axum::http::{Method, Request, Response};
+use futures::future::join_all;
+use quorate_client::atomic_file;
+use quorate_tls::{CertificateOwner, Credentials};
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::transport::DevTransport;
+use crate::http_client;
+
+/// The name of the file in a cluster's directory.
+pub const NETWORK_FILE: &str = "dev-network.json";
+pub(crate) const RELOAD_PATH: &str = "/console/data/dev/reload";
+const DELAY_MAX_MS: u64 = 5_000;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The contents of [`NETWORK_FILE`].
+#[derive(Debug, Deserialize, Serialize)]
+pub struct DevNetwork {
+    /// The nodes' HTTP addresses, starting with that of node 1.
+    pub nodes: Vec<String>,
+    /// The directory with the certificate of `user`, if the nodes use TLS.
+    pub certs_dir: Option<PathBuf>,
+    /// The user as whom requests are sent.
+    pub user: String,
+    /// The links that are not healthy.
+    pub links: Vec<LinkFault>,
+}
+
+/// The state of a link, in both directions.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+pub struct LinkFault {
+    /// The IDs of its ends, in ascending order.
+    pub nodes: [u64; 2],
+    /// Whether it carries no messages.
+    pub blocked: bool,
+    /// The delay of each message.
+    pub delay_ms: u64,
+}
+
+/// A change to the links between groups of nodes.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LinkChange {
+    /// Disjoint groups of node IDs. A single group selects its links to all other nodes, and none selects all links.
+    pub groups: Vec<Vec<u64>>,
+    /// Blocks or unblocks the links, if set.
+    pub blocked: Option<bool>,
+    /// Sets their delay, if set. At most 5,000.
+    pub delay_ms: Option<u64>,
+}
+
+impl LinkChange {
+    fn validate(&self, nodes: u64) -> Result<(), String> {
+        let mut seen = BTreeSet::new();
+        for node in self.groups.iter().flatten() {
+            if !(1..=nodes).contains(node) {
+                return Err(format!(
+                    "invalid node {node}: the cluster has the nodes 1 to {nodes}"
+                ));
+            }
+            if !seen.insert(node) {
+                return Err(format!("invalid groups: node {node} appears twice"));
+            }
+        }
+        if self.groups.len() == 1 && seen.len() as u64 == nodes {
+            return Err("invalid group: it has all nodes, so no link leaves it".to_owned());
+        }
+        if self.delay_ms > Some(DELAY_MAX_MS) {
+            return Err(format!("invalid delay: the maximum is {DELAY_MAX_MS} ms"));
+        }
+        Ok(())
+    }
+
+    fn selects(&self, nodes: [u64; 2]) -> bool {
+        let [one, other] =
+            nodes.map(|node| self.groups.iter().position(|group| group.contains(&node)));
+        match self.groups.len() {
+            0 => true,
+            1 => one != other,
+            _ => one != other && one.is_some() && other.is_some(),
+        }
+    }
+}
+
+impl DevNetwork {
+    pub(crate) fn read(dir: &Path) -> io::Result<Self> {
+        Ok(serde_json::from_slice(&std::fs::read(
+            dir.join(NETWORK_FILE),
+        )?)?)
+    }
+
+    /// Replaces the file in a cluster's directory.
+    ///
+    /// # Errors
+    ///
+    /// The file cannot be written.
+    pub fn write(&self, dir: &Path) -> io::Result<()> {
+        atomic_file::replace(&dir.join(NETWORK_FILE), &serde_json::to_vec(self)?, None)
+    }
+
+    /// Applies a change to the file. It takes effect with [`DevNetwork::reload_nodes`].
+    ///
+    /// # Errors
+    ///
+    /// [`io::ErrorKind::InvalidInput`] describes an invalid change. Other errors are those of the file.
+    pub fn change(dir: &Path, change: &LinkChange) -> io::Result<Self> {
+        // The file itself is replaced, so concurrent changes lock its directory.
+        let lock = File::open(dir)?;
+        lock.lock()?;
+        let mut network = Self::read(dir)?;
+        let count = network.nodes.len() as u64;
+        change
+            .validate(count)
+            .map_err(|problem| io::Error::new(io::ErrorKind::InvalidInput, problem))?;
+        let mut links = Vec::new();
+        for nodes in (1..count).flat_map(|one| (one + 1..=count).map(move |other| [one, other])) {
+            let mut link = network.link(nodes);
+            if change.selects(nodes) {
+                link.blocked = change.blocked.unwrap_or(link.blocked);
+                link.delay_ms = change.delay_ms.unwrap_or(link.delay_ms);
+            }
+            links.extend((link.blocked || link.delay_ms > 0).then_some(link));
+        }
+        network.links = links;
+        network.write(dir).map(|()| network)
+    }
+
+    fn link(&self, mut nodes: [u64; 2]) -> LinkFault {
+        nodes.sort_unstable();
+        let found = self.links.iter().find(|link| link.nodes == nodes);
+        found.copied().unwrap_or(LinkFault {
+            nodes,
+            ..LinkFault::default()
+        })
+    }
+
+    /// Makes all nodes apply the file. Returns a problem for each node that did not confirm it.
+    pub async fn reload_nodes(&self) -> Vec<String> {
+        let reloads = (1..=self.nodes.len()).map(|node| async move {
+            let problem = match self
+                .request(node, Method::POST, RELOAD_PATH, String::new())
+                .await
+            {
+                Ok(response) if response.status().is_success() => return None,
+                Ok(response) => format!("{} {}", response.status(), response.body().trim()),
+                Err(error) => error.to_string(),
+            };
+            Some(format!("node {node} did not confirm the change: {problem}"))
+        });
+        join_all(reloads).await.into_iter().flatten().collect()
+    }
+
+    /// Sends a request to a node's HTTP port, which no fault affects.
+    pub(crate) async fn request(
+        &self,
+        node: usize,
+        method: Method,
+        path: &str,
+        body: String,
+    ) -> io::Result<Response<String>> {
+        let address = node.checked_sub(1).and_then(|index| self.nodes.get(index));
+        let address = address.ok_or_else(|| io::Error::other(format!("invalid node {node}")))?;
+        let credentials = self
+            .certs_dir
+            .as_ref()
+            .map(|dir| Credentials::open(dir, CertificateOwner::User(self.user.clone())));
+        let credentials = credentials.transpose().map_err(io::Error::other)?;
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("quorate-console", "1");
+        tokio::time::timeout(
+            REQUEST_TIMEOUT,
+            http_client::send(address, credentials, request, body),
+        )
+        .await?
+    }
+}
