@@ -6,11 +6,11 @@
 
 use std::collections::BTreeSet;
 
-use super::graph::Edges;
+use super::graph::{Assumption, Edges};
 use super::lattice;
 use super::observations::{BadRead, KeyVersions, Observations, Read, ReadAnomaly, Version};
 use super::polygraph::{Edge, Polygraph};
-use super::store::Store;
+use super::store::{StepAction, Store};
 use crate::budget::{Budget, LimitExceeded};
 
 /// Why no witness was found.
@@ -40,11 +40,44 @@ enum FreshReads {
     AtCommit,
 }
 
+/// An order that the model does not require, but that real stores tend to follow. It leaves far fewer choices,
+/// and a witness that respects it is still a witness.
+#[derive(Clone, Copy)]
+enum Guess {
+    /// All transactions take effect in real-time order.
+    RealTime,
+    /// Writes commit in real-time order, but snapshots may be stale.
+    CommitsInRealTime,
+}
+
 /// Succeeds if the history satisfies `model`.
 pub(super) fn find(
     store: &Store,
     observations: &Observations,
     model: &str,
+    budget: &mut Budget<'_>,
+) -> Result<(), NoWitness> {
+    let has_choices = lattice::implies(model, "cursor-stability")
+        && observations
+            .keys
+            .iter()
+            .any(|key| key.versions.len() > key.last_ordered + 2);
+    let mut attempt = |guess| find_with(store, observations, model, guess, budget);
+    if has_choices
+        && lattice::assumption(model) != Assumption::Realtime
+        && (attempt(Some(Guess::RealTime)).is_ok()
+            || attempt(Some(Guess::CommitsInRealTime)).is_ok())
+    {
+        return Ok(());
+    }
+    attempt(None)
+}
+
+fn find_with(
+    store: &Store,
+    observations: &Observations,
+    model: &str,
+    guess: Option<Guess>,
     budget: &mut Budget<'_>,
 ) -> Result<(), NoWitness> {
     let implies = |weaker| lattice::implies(model, weaker);
@@ -63,7 +96,30 @@ pub(super) fn find(
         fresh_reads,
         graph: Polygraph::default(),
     };
-    search.add_transactions(store, model);
+    search.add_transactions();
+    let is_committed = |it: u32| observations.committed[it as usize];
+    search.add_order(
+        store,
+        lattice::assumption(model),
+        &is_committed,
+        Search::snapshot,
+    );
+    match guess {
+        None => {}
+        Some(Guess::RealTime) => {
+            search.add_order(store, Assumption::Realtime, &is_committed, Search::snapshot)
+        }
+        Some(Guess::CommitsInRealTime) => {
+            let is_writer = |it| {
+                is_committed(it)
+                    && store
+                        .steps(it)
+                        .iter()
+                        .any(|step| matches!(step.action, StepAction::Write(_)))
+            };
+            search.add_order(store, Assumption::Realtime, &is_writer, Search::commit);
+        }
+    }
     for (key, versions) in (0..).zip(&observations.keys) {
         search.add_known_order(key, versions);
     }
@@ -83,7 +139,7 @@ pub(super) fn find(
     if model == "consistent-view" && search.has_single_antidependency_cycle(budget)? {
         // The absence of G-single is not a polygraph property, but a stronger model's witness also proves it.
         let reason = "the history is not snapshot isolation, and not every order of its writes was checked for G-single";
-        return find(store, observations, "snapshot-isolation", budget)
+        return find_with(store, observations, "snapshot-isolation", guess, budget)
             .map_err(|_| NoWitness::Undecided(reason.to_owned()));
     }
     Ok(())
@@ -104,21 +160,40 @@ impl Search<'_> {
         self.snapshot(transaction + 1) - 1
     }
 
-    /// Creates the nodes, with the model's session order or real-time order.
-    fn add_transactions(&mut self, store: &Store, model: &str) {
-        let committed = &self.observations.committed;
-        let mut edges = Edges::new(committed.len() as u32);
-        store.add_order_edges(&mut edges, lattice::assumption(model), &|it| {
-            committed[it as usize]
-        });
-        let order = edges.into_graph();
-        self.graph = Polygraph::new(self.snapshot(order.nodes()));
-        for node in 0..order.nodes() {
-            if self.fresh_reads == FreshReads::AtSnapshot {
-                self.graph.add(self.snapshot(node), self.commit(node));
+    fn add_transactions(&mut self) {
+        let count = self.observations.committed.len() as u32;
+        self.graph = Polygraph::new(self.snapshot(count));
+        if self.fresh_reads == FreshReads::AtSnapshot {
+            for transaction in 0..count {
+                self.graph
+                    .add(self.snapshot(transaction), self.commit(transaction));
             }
-            for (next, _) in order.edges_from(node) {
-                self.graph.add(self.commit(node), self.snapshot(*next));
+        }
+    }
+
+    /// Orders the commit of each included transaction before the `target` node of those that follow it.
+    fn add_order(
+        &mut self,
+        store: &Store,
+        assumption: Assumption,
+        is_included: &dyn Fn(u32) -> bool,
+        target: fn(&Self, u32) -> u32,
+    ) {
+        let count = store.rows.len() as u32;
+        let mut edges = Edges::new(count);
+        store.add_order_edges(&mut edges, assumption, is_included);
+        let order = edges.into_graph();
+        let joints: Vec<u32> = (count..order.nodes())
+            .map(|_| self.graph.add_node())
+            .collect();
+        let joint = |node: u32| Some(joints[node.checked_sub(count)? as usize]);
+        for node in 0..order.nodes() {
+            for &(next, _) in order.edges_from(node) {
+                let (from, to) = (
+                    joint(node).unwrap_or(self.commit(node)),
+                    joint(next).unwrap_or(target(self, next)),
+                );
+                self.graph.add(from, to);
             }
         }
     }
