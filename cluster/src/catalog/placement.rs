@@ -30,11 +30,14 @@ pub struct Costs {
     by_range: BTreeMap<RangeId, f64>,
     /// Whether the cluster serves client traffic, so that fewer moves run at once.
     pub is_under_load: bool,
+    /// The nodes that have no space for another replica.
+    pub full_nodes: Vec<NodeId>,
 }
 
 static EQUAL_COSTS: Costs = Costs {
     by_range: BTreeMap::new(),
     is_under_load: false,
+    full_nodes: Vec::new(),
 };
 
 impl Costs {
@@ -45,6 +48,7 @@ impl Costs {
         Costs {
             by_range: costs,
             is_under_load: false,
+            full_nodes: Vec::new(),
         }
     }
 
@@ -146,7 +150,8 @@ impl<'a> Placement<'a> {
     /// The nodes that could take a range's replica that leaves `from`.
     fn candidates(&self, range: RangeId, from: NodeId) -> impl Iterator<Item = &NodeView> {
         self.view.available_nodes().filter(move |node| {
-            !self.view.has_data_on(range, node.id)
+            !self.costs.full_nodes.contains(&node.id)
+                && !self.view.has_data_on(range, node.id)
                 && self.view.keeps_survival_goal(range, from, node.id)
         })
     }
@@ -441,6 +446,11 @@ mod tests {
             ..Costs::default()
         };
         assert_eq!(plan_moves(&view, &in_use, |_| true).len(), 1);
+        let full = Costs {
+            full_nodes: vec![NodeId(4)],
+            ..Costs::default()
+        };
+        assert_eq!(plan_moves(&view, &full, |_| true), []);
         // The one other node of its zone takes them.
         assert!(planned.iter().all(|one| one.to == NodeId(4)), "{planned:?}");
         assert!(planned.iter().all(|one| one.range != RangeId::META));

@@ -99,8 +99,9 @@ impl Gateway {
     ) -> Result<NodeId, GatewayError> {
         let placement = Placement::new(view);
         loop {
-            let is_reachable = |node: NodeId| self.node().peer_reachable(node);
-            if let Some(to) = placement.target(range, from, is_reachable) {
+            let is_usable =
+                |node: NodeId| self.node().peer_reachable(node) && !self.node().is_disk_full(node);
+            if let Some(to) = placement.target(range, from, is_usable) {
                 return Ok(to);
             }
             if Instant::now() >= until {
@@ -246,8 +247,9 @@ impl Gateway {
                     "range {range} has no majority without node {unreachable}"
                 ));
             }
-            let is_reachable = |node: NodeId| self.node().peer_reachable(node);
-            let to = placement.target(*range, node, is_reachable);
+            let is_usable =
+                |node: NodeId| self.node().peer_reachable(node) && !self.node().is_disk_full(node);
+            let to = placement.target(*range, node, is_usable);
             let is_removable = view.can_remove_replica(*range, node);
             // A move in progress may free a target.
             let needs_target =

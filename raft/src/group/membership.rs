@@ -75,6 +75,11 @@ impl Group {
         !is_joint && !voters.contains(&id) && self.new_voters.lock().is_none()
     }
 
+    /// Whether this replica is running a membership change.
+    pub(crate) fn is_changing_voters(&self) -> bool {
+        self.new_voters.lock().is_some()
+    }
+
     fn desired_voters(&self) -> Option<BTreeSet<u64>> {
         self.new_voters.lock().clone()
     }

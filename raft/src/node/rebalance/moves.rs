@@ -15,7 +15,7 @@ use quorate_cluster::moves::{
     MOVES_VERSION, NO_NODE, owes_handoff, with_copy_finished, with_fill_finished,
     with_handoff_finished, with_move_claimed, with_move_ended,
 };
-use quorate_cluster::placement::{Costs, PlannedMove, plan_moves};
+use quorate_cluster::placement::{PlannedMove, plan_moves};
 use quorate_cluster::replica_ids::node_of;
 use quorate_cluster::replication::with_replication_grown;
 use quorate_proto::internal as wire;
@@ -29,7 +29,7 @@ use crate::node::rebalance::dead_nodes::Downtimes;
 use crate::node::rebalance::range_costs::Surveys;
 use crate::node::reconcile::UPDATE_ATTEMPT_TIMEOUT;
 
-/// A move is aborted if the target node is unreachable for this long.
+/// A move is aborted if the target node is unreachable, or its disk is full, for this long.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a departing leader's leadership transfer. It is retried later.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -92,7 +92,10 @@ impl Inner {
         } else {
             // The new replica may become leader before the old one is removed.
             let is_removed = view.node(to).is_none_or(|node| node.removed) || view.is_dead(to);
-            (self.is_connected_to(to), is_removed)
+            (
+                self.is_connected_to(to) && !self.is_disk_full(to),
+                is_removed,
+            )
         };
         let unreachable_for = group.move_state.silence(current.number, is_reachable);
         // A joint configuration can only be completed, even if its new voter has failed.
@@ -101,6 +104,9 @@ impl Inner {
             if !current.awaits_copy {
                 group.start_membership_change(desired);
             }
+        } else if unreachable_for >= UNREACHABLE_TIMEOUT && group.is_changing_voters() {
+            // Stops waiting for a learner that cannot catch up.
+            group.start_membership_change(voters.clone());
         } else if (is_removed || unreachable_for >= UNREACHABLE_TIMEOUT)
             && group.is_stable_non_voter(new_member)
             && (to != NO_NODE || group.has_voters(voters))
@@ -253,10 +259,10 @@ impl Inner {
         } else if let Some(overdue) = Instant::now().checked_sub(CHECK_INTERVAL) {
             *last_check = overdue;
         }
-        let equal = Costs::default();
-        let planned = plan_moves(view, surveys.costs().unwrap_or(&equal), |node| {
-            self.is_connected_to(node)
-        });
+        let mut costs = surveys.costs().cloned().unwrap_or_default();
+        let nodes = view.nodes().iter().map(|node| node.id);
+        costs.full_nodes = nodes.filter(|node| self.is_disk_full(*node)).collect();
+        let planned = plan_moves(view, &costs, |node| self.is_connected_to(node));
         // Wait for costs: balancing by count alone would undo the previous leader's cost-based placement.
         let is_required = |planned_move: &PlannedMove| {
             let source = view.node(planned_move.from);
