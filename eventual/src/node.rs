@@ -28,6 +28,7 @@ use tracing_mutex::parkinglot::{Mutex, RwLock};
 
 use crate::EventualDependencies;
 use crate::anti_entropy::RepairHistory;
+use crate::anti_entropy::backlog::Backlog;
 use crate::anti_entropy::hinted_handoff::{self, HintedHandoff};
 use crate::anti_entropy::repair::{self, PeerClock, Repairer};
 use crate::anti_entropy::replica_moves::MoveState;
@@ -139,6 +140,7 @@ pub(crate) struct Inner {
     pub(crate) transfers: Transfers,
     pub(crate) read_repairs: Mutex<HashSet<(RangeId, Bytes)>>,
     pub(crate) repair_history: RepairHistory,
+    pub(crate) backlog: Backlog,
     pub(crate) counts: WorkCounters,
     pub(crate) is_stale_disk: AtomicBool,
     /// Whether the hints of all replicas exceeded their limit at the last maintenance round.
@@ -243,6 +245,7 @@ impl EventualNode {
             transfers: Transfers::default(),
             read_repairs: Mutex::default(),
             repair_history: RepairHistory::new(node, Instant::now()),
+            backlog: Backlog::default(),
             counts: WorkCounters::default(),
             is_stale_disk: AtomicBool::new(false),
             were_hints_full: AtomicBool::new(false),
@@ -367,7 +370,11 @@ impl EventualNode {
             },
             _ => request,
         };
-        inner.chunk_if_large(from, response_of(inner.serve(from, range, request).await))
+        let served = inner.serve(from, range, request).await;
+        inner.chunk_if_large(
+            from,
+            response_of(served.map(|it| inner.backlog.report_in(it))),
+        )
     }
 }
 
@@ -548,8 +555,8 @@ impl Inner {
                 let (_, committed) = self.committed_state.applied_and_durable(range);
                 Ok(Response::Joined(Joined {
                     primary: true,
-                    states: Vec::new(),
                     committed,
+                    ..Joined::default()
                 }))
             }
         }
@@ -750,7 +757,7 @@ fn joined_response(states: Vec<WireState>) -> Response {
     Response::Joined(Joined {
         primary: true,
         states,
-        committed: 0,
+        ..Joined::default()
     })
 }
 

@@ -43,6 +43,9 @@ const RECONNECT_PAUSE_MIN: Duration = Duration::from_millis(20);
 const RECONNECT_PAUSE_MAX: Duration = Duration::from_millis(400);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(1000);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(2000);
+/// The receiver sends an empty frame this often, so that the dialler needs no ping while the connection works.
+/// On a slow link, a ping would wait in the socket's buffer until it times out, and all queued data would be lost.
+const EMPTY_FRAME_INTERVAL: Duration = Duration::from_millis(400);
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
@@ -50,6 +53,8 @@ const HEADER_FROM: &str = "quorate-from";
 const HEADER_TO: &str = "quorate-to";
 const HEADER_CLUSTER: &str = "quorate-cluster";
 const HEADER_CLASS: &str = "quorate-class";
+/// Present if the dialler expects empty frames.
+const HEADER_KEEPALIVE: &str = "quorate-keepalive";
 
 /// This node's identity and settings for peer connections.
 #[derive(Clone, Debug)]
@@ -236,7 +241,7 @@ impl Dialler {
         let mut responses = self.call(channel, receiver).await?;
         *self.lane.sender.write() = Some(sender);
         tracing::debug!(to = %self.to, class = ?self.class, "connected");
-        // The peer sends nothing on this call; its end is the connection's end.
+        // The peer sends only empty frames on this call; its end is the connection's end.
         let ended = loop {
             tokio::select! {
                 response = responses.message() => if !matches!(response, Ok(Some(_))) {
@@ -363,6 +368,7 @@ impl Dialler {
             (HEADER_TO, self.to.0.to_string()),
             (HEADER_CLUSTER, self.options.cluster.clone()),
             (HEADER_CLASS, class.to_string()),
+            (HEADER_KEEPALIVE, true.to_string()),
         ];
         for (name, value) in headers {
             let value = value
@@ -530,6 +536,7 @@ impl Peer for PeerService {
     ) -> Result<Response<Self::ExchangeStream>, Status> {
         let from = self.authorize_peer(&request)?;
         let handler = self.handler.clone();
+        let keeps_alive = request.metadata().contains_key(HEADER_KEEPALIVE);
         let mut frames = request.into_inner();
         let (ended, end) = tokio::sync::oneshot::channel::<()>();
         tokio::spawn(async move {
@@ -543,15 +550,17 @@ impl Peer for PeerService {
                 handler.receive(from, frame.envelopes);
             }
         });
-        // The response stream is empty. It ends when the dialler's stream ends or this node stops.
+        // The response stream has no envelopes. It ends when the dialler's stream ends or this node stops.
         let end_signals = (end, self.stopped.clone());
-        let empty_stream = futures::stream::unfold(end_signals, |(end, mut stopped)| async move {
-            tokio::select! {
-                _ = end => {}
-                _ = stopped.wait_for(|stopped| *stopped) => {}
-            }
-            None
-        });
+        let empty_stream =
+            futures::stream::unfold(end_signals, move |(mut end, mut stopped)| async move {
+                let has_ended = tokio::select! {
+                    _ = &mut end => true,
+                    _ = stopped.wait_for(|stopped| *stopped) => true,
+                    () = tokio::time::sleep(EMPTY_FRAME_INTERVAL), if keeps_alive => false,
+                };
+                (!has_ended).then_some((Ok(Frame::default()), (end, stopped)))
+            });
         Ok(Response::new(Box::pin(empty_stream)))
     }
 }

@@ -24,6 +24,10 @@ use crate::replica::log_entry::Step;
 const BATCH_HINTS_MAX: usize = 256;
 /// Bytes of hints in one message; the hint that crosses it is the last.
 const BATCH_BYTES_MAX: usize = 512 << 10;
+/// Above this size, a range keeps no best-effort hints of committed writes while a primary is unreachable.
+const COMMITTED_BYTES_MAX: usize = 64 << 10;
+/// Most such hints that one round deletes.
+const COMMITTED_HINTS_MAX: usize = 8_192;
 /// Pause between handoff rounds.
 const HANDOFF_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for a primary to store one batch.
@@ -164,9 +168,32 @@ impl<'a> HintedHandoff<'a> {
         }
         // Another coordinator failed to replicate these writes.
         self.inner.replication_stats.record_lost(self.inner.node);
+        // A full batch of small hints is a backlog too.
+        let bytes = if deliver_hints.items.len() >= BATCH_HINTS_MAX {
+            BATCH_BYTES_MAX
+        } else {
+            deliver_hints.items.iter().map(|it| it.delta.len()).sum()
+        };
+        self.inner.backlog.record_batch(bytes);
         let steps = Step::accept_each(deliver_hints.items.into_iter().map(|it| (it.key, it.delta)));
         replica.submit_steps(steps).await?;
         Ok(Response::Stored(Stored { primary }))
+    }
+
+    /// The best-effort hints that an unreachable primary would receive in addition to the same writes in the log.
+    fn committed_backlog(&self, replica: &Replica, primaries: &[NodeId]) -> Vec<Dot> {
+        let inner = self.inner;
+        let is_unreachable = |node: &NodeId| *node != inner.node && !inner.peers.reachable(*node);
+        if replica.has_log()
+            && replica.with_hints(|hints| hints.bytes() > COMMITTED_BYTES_MAX)
+            && primaries.iter().any(is_unreachable)
+            && let Some((committed, _)) = inner.committed_state.taken_in(replica.range)
+        {
+            return replica.with_hints(|hints| {
+                hints.uncounted(|dot| committed.contains(dot), COMMITTED_HINTS_MAX)
+            });
+        }
+        Vec::new()
     }
 
     /// Deletes hints that all primaries have, and best-effort hints that exceed their space limit.
@@ -184,7 +211,7 @@ impl<'a> HintedHandoff<'a> {
             )
         });
         metrics::counter!("quorate_hints_dropped_total").increment(surplus.len() as u64);
-        for dots in [done, surplus] {
+        for dots in [done, surplus, self.committed_backlog(replica, primaries)] {
             if !dots.is_empty()
                 && let Err(error) = replica.submit_step(&Step::DeleteHints { dots })
             {

@@ -1,6 +1,7 @@
 //! Background work that makes replicas converge: hinted handoff, Merkle tree repair, filling the replicas of
 //! a moved range, and retiring finished incarnations.
 
+pub(crate) mod backlog;
 pub(crate) mod hinted_handoff;
 pub(crate) mod repair;
 mod repair_history;

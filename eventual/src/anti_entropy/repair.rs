@@ -76,6 +76,8 @@ pub struct RepairResult {
     pub bytes: u64,
     /// Whether the peer's replica is filled.
     pub peer_is_filled: bool,
+    /// A periodic repair stopped early, because hinted handoff is delivering the same writes.
+    pub is_paused: bool,
 }
 
 /// Starts the background repair task, which runs one comparison at a time.
@@ -183,7 +185,10 @@ impl<'a> Repairer<'a> {
             return;
         }
         let index = replica.index();
-        let repaired = self.repair_with(replica, node).await;
+        let repaired = self.run_session(replica, node, replica.is_filled()).await;
+        if repaired.as_ref().is_ok_and(|it| it.is_paused) {
+            return;
+        }
         let equal = repaired.as_ref().is_ok_and(|repaired| repaired.equal);
         let pair = (replica.range, node);
         self.inner
@@ -200,16 +205,26 @@ impl<'a> Repairer<'a> {
     }
 
     /// Compares a range with a peer, and brings both to the same state.
-    #[boxed_future]
     pub(crate) async fn repair_with(
         &self,
         replica: &Arc<Replica>,
         peer: NodeId,
     ) -> Result<RepairResult, EventualError> {
+        self.run_session(replica, peer, false).await
+    }
+
+    #[boxed_future]
+    async fn run_session(
+        &self,
+        replica: &Arc<Replica>,
+        peer: NodeId,
+        may_pause: bool,
+    ) -> Result<RepairResult, EventualError> {
         if !replica.is_tree_built() {
             return Err(EventualError::Filling(replica.range));
         }
         let mut session = RepairSession {
+            may_pause,
             inner: self.inner,
             replica,
             peer,
@@ -371,6 +386,8 @@ struct RepairSession<'a> {
     unthrottled_bytes: usize,
     /// Why the peer refused some keys. The other keys are still exchanged, but the clocks are not.
     refused: Option<EventualError>,
+    /// Whether it stops while either node receives a backlog of hints.
+    may_pause: bool,
 }
 
 fn unexpected() -> EventualError {
@@ -391,6 +408,13 @@ impl RepairSession<'_> {
                 Err(_) => return Err(PeerFailure::NoResponse(peer).into()),
             }
         };
+        let has_backlog = match &response {
+            Response::TreeSums(sums) => sums.has_backlog,
+            Response::Joined(joined) => joined.has_backlog,
+            _ => false,
+        };
+        self.result.is_paused |=
+            self.may_pause && (has_backlog || self.inner.backlog.is_arriving());
         let bytes = request_bytes + response.encoded_len();
         self.result.bytes += bytes as u64;
         self.unthrottled_bytes += bytes;
@@ -455,6 +479,10 @@ impl RepairSession<'_> {
             for batch in leaves.chunks(LEAVES_MAX) {
                 let keys = self.differing_keys(batch).await?;
                 self.exchange(keys).await?;
+                // Without all keys, the clocks must not be merged.
+                if self.result.is_paused {
+                    return Ok(());
+                }
             }
         }
         if let Some(error) = self.refused.take() {
@@ -565,7 +593,7 @@ impl RepairSession<'_> {
     /// Sends the peer the local states of these keys, and joins the states that it returns.
     async fn exchange(&mut self, keys: Vec<Bytes>) -> Result<(), EventualError> {
         let mut keys = VecDeque::from(keys);
-        while !keys.is_empty() {
+        while !keys.is_empty() && !self.result.is_paused {
             let states = self.next_states(&keys)?;
             let sent = states.len();
             let request = Join {
@@ -668,6 +696,7 @@ pub(crate) fn serve_root(
             clock,
             epoch,
             left,
+            has_backlog: false,
         }
     };
     Ok(Response::TreeSums(sums))

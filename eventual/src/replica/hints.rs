@@ -166,6 +166,15 @@ impl Hints {
         done.map(|(dot, _)| *dot).take(max).collect()
     }
 
+    /// Up to `max` hints that never counted towards an acknowledgement, and whose dots satisfy `is_selected`.
+    pub fn uncounted(&self, is_selected: impl Fn(Dot) -> bool, max: usize) -> Vec<Dot> {
+        let uncounted = self
+            .entries
+            .iter()
+            .filter(|(dot, entry)| entry.required_copies == 0 && is_selected(**dot));
+        uncounted.map(|(dot, _)| *dot).take(max).collect()
+    }
+
     /// The best-effort hints to drop, lowest dots first, so that the rest take at most `bytes_max`.
     pub fn surplus(&self, primaries: &[NodeId], bytes_max: usize) -> Vec<Dot> {
         let best_effort: Vec<_> = self

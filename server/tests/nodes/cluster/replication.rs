@@ -1,9 +1,11 @@
 //! Clusters that grow, change their replication, and lose nodes or disks.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quorate_cluster::environment::SimulatedClock;
-use quorate_cluster::transport::SimulatedNetwork;
+use quorate_cluster::transport::{DeliveryEvent, SimulatedNetwork};
 use quorate_eventual::EventualOptions;
 use quorate_gateway::Limits;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
@@ -356,5 +358,52 @@ fn node_with_a_new_disk_is_caught_up_only_once_it_votes() {
         cluster.start(1).await;
         cluster.await_caught_up(1).await;
         cluster.assert_survives_loss_of(2).await;
+    });
+}
+
+#[test]
+fn missed_writes_are_sent_once() {
+    const WRITES: usize = 60;
+    const VALUE_BYTES: usize = 100 << 10;
+    run_simulated(async {
+        let mut cluster = Cluster::bootstrap(3).await;
+        cluster.settings.eventual = EventualOptions {
+            background_bytes_per_second: 1 << 20,
+            ..EventualOptions::default()
+        };
+        cluster.stop(0);
+        cluster.start(0).await;
+        let received = Arc::new(AtomicUsize::new(0));
+        let counter = received.clone();
+        cluster.network.watch(move |_, to, _, envelope, event| {
+            if to == node_id(2) && matches!(event, DeliveryEvent::Delivered) {
+                counter.fetch_add(
+                    envelope.body.as_ref().map_or(0, |it| it.encoded_len()),
+                    Ordering::Relaxed,
+                );
+            }
+        });
+        for mode in ["mixed", "eventual"] {
+            cluster.stop(2);
+            sleep(DETECTION_TIME).await;
+            for key in 0..WRITES {
+                let request = at_level(
+                    put(mode, &key.to_string(), &"v".repeat(VALUE_BYTES)),
+                    "eventual:one",
+                );
+                cluster
+                    .node(0)
+                    .serve(request, TIMEOUT)
+                    .await
+                    .unwrap()
+                    .unwrap();
+            }
+            sleep(DETECTION_TIME * 5).await;
+            received.store(0, Ordering::Relaxed);
+            cluster.start(2).await;
+            sleep(TIMEOUT / 2).await;
+            let percent = 100 * received.load(Ordering::Relaxed) / (WRITES * VALUE_BYTES);
+            assert!((100..160).contains(&percent), "{percent} % in {mode}");
+        }
     });
 }
