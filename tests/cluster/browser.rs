@@ -161,7 +161,7 @@ impl Browser {
     /// Switches to a desktop window.
     pub fn widen(&mut self) {
         let desktop =
-            json!({"width": 1160, "height": 820, "deviceScaleFactor": 1, "mobile": false});
+            json!({"width": 1160, "height": 880, "deviceScaleFactor": 1, "mobile": false});
         self.call("Emulation.setDeviceMetricsOverride", desktop);
     }
 

@@ -1,7 +1,7 @@
 //! Adapters: failovers, recovery, declared levels, `check-adapter`, interruptions, and MongoDB.
 
 use std::path::Path;
-use std::process::Output;
+use std::process::{Output, Stdio};
 
 use serde_json::Value;
 use tempfile::TempDir;
@@ -186,7 +186,12 @@ async fn signal_during_the_start_leaves_no_process() {
         // Under `nohup`, the lab inherits an ignored SIGHUP. A handler is not inherited.
         let _hangup =
             tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).unwrap();
-        let mut lab = command.kill_on_drop(true).spawn().unwrap();
+        let mut lab = command
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
         let pids =
             || roles.map(|role| std::fs::read_to_string(dir.path().join(role)).unwrap_or_default());
         wait_until("the adapter to start", READY_TIMEOUT, async || {

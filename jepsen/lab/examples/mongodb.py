@@ -128,6 +128,8 @@ def node() -> None:
         os.killpg(0, signal.SIGKILL)
     else:
         options = ["--replSet=lab", "--nounixsocket", "--quiet", "--oplogSize=64", "--wiredTigerCacheSizeGB=0.25"]
+        # By default, each node preallocates 200 MB of journal files.
+        options.append("--wiredTigerEngineConfigString=log=(prealloc=false,file_max=10MB)")
         os.execvp("mongod", ["mongod", f"--dbpath={directory}", f"--bind_ip={host}", f"--port={port}", *options])
 
 

@@ -191,7 +191,8 @@ impl Steps<'_> {
             key += 1;
             for exchange in script {
                 let result = self.exchange(&client, key, exchange, READ_TIMEOUT).await;
-                self.record(&format!("{}: {}", workload.name(), exchange.f), result)?;
+                let step = format!("{}: {} {}", workload.name(), exchange.f, exchange.value);
+                self.record(step.trim_end_matches(" null"), result)?;
             }
         }
         let reads = (0..store.manifest.reads.len()).map(|level| store.at(level, 0));

@@ -240,7 +240,11 @@ impl Cluster {
     async fn wait_until_all_serve(&self) -> Result<(), LabError> {
         let begin = Instant::now();
         for id in self.ids() {
-            let served = self.wait_until_serving(id, READY_TIMEOUT).await;
+            // A new cluster may need several rounds of elections.
+            let elections = self
+                .monitor()
+                .map_or(Duration::ZERO, |it| it.failover_time * 3);
+            let served = self.wait_until_serving(id, READY_TIMEOUT + elections).await;
             served.map_err(|problem| LabError::NotReady {
                 waited_seconds: begin.elapsed().as_secs(),
                 problem: format!("node {id}: {problem}{}", self.log_tails(id)),

@@ -7,6 +7,8 @@ const READS = ["linearizable", "bounded:5s", "stale", "eventual:quorum", "eventu
 const WRITES = ["linearizable", "eventual:quorum", "eventual:one"];
 const DELAYS_MS = [0, 20, 100, 500];
 const VALUE_MAX_CHARS = 60;
+/** Short enough for one line, so that the buttons below do not move. */
+const REASONS = { STALENESS_EXCEEDED: "too stale", HOLDERS_MISSING: "too few nodes" };
 /** Each row's label, metric and format. */
 const REPAIR = [
   ["Hints waiting", "hint_bytes", bytes],
@@ -128,7 +130,7 @@ const signed = (sign, words, title) => el("span", { title }, el("span", { class:
 
 function readResult(read) {
   const { json, problem } = read;
-  if (!isServed(read)) return signed("none", json.reason?.toLowerCase().replaceAll("_", " ") ?? "no response", problem);
+  if (!isServed(read)) return signed("none", REASONS[json.reason] ?? json.reason?.toLowerCase().replaceAll("_", " ") ?? "no response", problem);
   if (problem) return signed("all", "not found");
   const values = [json, ...json.siblings ?? []].map((entry) => shortened(entry.value ?? "(not text)"));
   return signed("all", el("strong", { class: "stored" }, values.join(" | ")));
@@ -149,7 +151,7 @@ function rows() {
   const row = (label, cell) => el("tr", {}, el("th", { scope: "row" }, label),
     nodes().map((node) => el("td", {}, observed[node - 1] ? cell(observed[node - 1], node) : "…")));
   return [
-    group("Reads, repeated every second"),
+    group("Reads, repeated continuously"),
     READS.map((level, index) => row(level, ({ reads }) => readResult(reads[index]))),
     group("Writes, and whether the node expects to serve them"),
     row("Value", (_, node) => el("form", { id: `write-${node}`, "data-dev": "write", "data-node": node },
