@@ -9,7 +9,7 @@
 //! tonic's server adds CPU time to every call.
 
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -148,11 +148,12 @@ async fn respond(call: Call, mut sender: SendResponse<Bytes>) -> Result<(), h2::
     send_body(body, stream).await
 }
 
-async fn send_body(mut body: Body, mut stream: SendStream<Bytes>) -> Result<(), h2::Error> {
+async fn send_body(body: Body, mut stream: SendStream<Bytes>) -> Result<(), h2::Error> {
+    let mut body = pin!(body);
     loop {
         let next = tokio::select! {
             biased;
-            next = poll_fn(|task| Pin::new(&mut body).poll_frame(task)) => next,
+            next = poll_fn(|task| body.as_mut().poll_frame(task)) => next,
             reason = poll_fn(|task| stream.poll_reset(task)) => return Err(reason?.into()),
         };
         let data = match next.map(|frame| frame.map(http_body::Frame::into_data)) {
