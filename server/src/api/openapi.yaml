@@ -108,7 +108,9 @@ paths:
         - {name: Last-Event-ID, in: header, schema: {type: string}, description: Resume after this event.}
       responses:
         "200":
-          description: The data of `message` and `progress` events is a WatchEvent. That of a final `failure` event is an Error.
+          description: >-
+            The data of `message` and `progress` events is a WatchEvent. That of a final `failure` event is an Error.
+            A request that accepts `text/event-stream` also gets transient errors at the start as such an event.
           content:
             text/event-stream: {schema: {type: string}}
         default: {$ref: "#/components/responses/Error"}
