@@ -27,6 +27,7 @@ mod atlas;
 mod audit;
 mod backups;
 mod batches;
+mod chart;
 mod clocks;
 mod commands;
 mod compare;
