@@ -218,7 +218,7 @@ async fn console_renders_healthy_and_minority_cluster() {
     cluster.node(3).kill();
     let minority = [
         ("", "Linearizable requests are refused"),
-        ("", "quorate node replace 3"),
+        ("", "quorate server --id 3"),
         ("#/keys", "A stronger level was refused"),
         (key, "Available levels"),
         (key, "Read at eventual:one"),

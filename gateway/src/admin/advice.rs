@@ -3,20 +3,22 @@
 
 use quorate_cluster::access::Permission;
 use quorate_cluster::access::view::Requirement;
+use quorate_cluster::catalog::{CatalogView, KeyspaceView};
+use quorate_cluster::version::REPLICATION_VERSION;
 use quorate_proto::v1;
 use quorate_proto::v1::{HotKey, NodeStatus, StatusResponse};
 use quorate_types::NodeId;
+use quorate_types::limits::REPLICATION_DEFAULT;
 
 use super::availability::ClusterAvailability;
 use super::capacity::{Capacity, Layout};
+use super::remedies::{Remedies, is_almost_full};
 use super::status::is_scaled_down;
 use crate::access::Principal;
 use crate::gateway::Gateway;
 
 /// A node that lags by more committed entries than this is reported as not keeping up.
 const LAG_MAX_ENTRIES: u64 = 10_000;
-/// A disk is reported as almost full when less than `1 / DISK_FREE_PART` of it is free.
-const DISK_FREE_DIVISOR: u64 = 10;
 /// A longer repair lag is reported. Anti-entropy repair normally finds differences within minutes.
 const REPAIR_LAG_MAX_MS: u64 = 15 * 60 * 1_000;
 
@@ -102,8 +104,24 @@ pub(crate) struct Advice {
 }
 
 impl Advice {
-    pub(crate) fn new(status: &StatusResponse, availability: &ClusterAvailability) -> Advice {
-        let mut notices: Vec<Notice> = status.nodes.iter().flat_map(node_notices).collect();
+    pub(crate) fn new(
+        status: &StatusResponse,
+        availability: &ClusterAvailability,
+        catalog: &CatalogView,
+        is_visible: impl Fn(&str) -> bool,
+    ) -> Advice {
+        let cluster = Remedies {
+            catalog,
+            nodes: &status.nodes,
+        };
+        let mut notices = Vec::from_iter(
+            status
+                .nodes
+                .iter()
+                .flat_map(|node| node_notices(node, cluster)),
+        );
+        let keyspaces = catalog.keyspaces().iter().filter(|it| is_visible(&it.name));
+        notices.extend(keyspaces.filter_map(|it| replication_notice(it, catalog)));
         let responder = status.nodes.iter().find(|one| one.id == status.answered_by);
         notices.extend(responder.into_iter().flat_map(flapping_notices));
         notices.extend(status.hot_keys.iter().map(hot_key_notice));
@@ -160,7 +178,8 @@ impl Gateway {
         };
         let availability = self.availability(is_visible);
         let capacity = self.capacity(&status);
-        let advice = Advice::new(&status, &availability).to_wire(self.node_id(), &capacity);
+        let advice = Advice::new(&status, &availability, &self.node().catalog(), is_visible)
+            .to_wire(self.node_id(), &capacity);
         Overview {
             status,
             availability,
@@ -172,7 +191,14 @@ impl Gateway {
     pub(crate) fn capacity(&self, status: &StatusResponse) -> Capacity {
         let mut nodes = status.nodes.clone();
         nodes.retain(|node| !is_scaled_down(node));
-        Capacity::new(&nodes, &Layout::new(&self.node().catalog()))
+        let catalog = self.node().catalog();
+        let cluster = Remedies {
+            catalog: &catalog,
+            nodes: &nodes,
+        };
+        Capacity::new(&nodes, &Layout::new(&catalog, &status.cluster), |id| {
+            cluster.can_drain(NodeId(id))
+        })
     }
 }
 
@@ -246,7 +272,7 @@ fn headline(availability: &ClusterAvailability) -> (Urgency, String) {
     (urgency, format!("All ranges are served. {next}"))
 }
 
-fn node_notices(node: &NodeStatus) -> Vec<Notice> {
+fn node_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
     let id = node.id;
     if is_scaled_down(node) {
         let text = format!("Node {id} is drained and stopped.");
@@ -272,24 +298,18 @@ fn node_notices(node: &NodeStatus) -> Vec<Notice> {
                 "Restart it on its machine with the same options:",
                 format!("quorate server --id {id} --dir DIR …"),
             ),
-            (
-                "If its machine is permanently lost, add a new node and replace it:",
-                format!("quorate node replace {id}"),
-            ),
+            cluster.for_lost_machine(NodeId(id)),
         ];
         return vec![Notice::new(Urgency::Soon, text, &remedies)];
     }
-    let mut notices = alarm_notices(node);
+    let mut notices = alarm_notices(node, cluster);
     let (free, total) = (node.disk_free_bytes, node.disk_total_bytes);
-    if total > 0 && free < total / DISK_FREE_DIVISOR {
+    if is_almost_full(node, 0) {
         let text = format!(
-            "The disk of node {id} is {} % full. The node stops serving when it runs out of space.",
+            "The disk of node {id} is {} % full. Below its reserve, writes that add data are refused.",
             100 - free.saturating_mul(100) / total
         );
-        let remedies = [(
-            "Free disk space, or move its ranges to other nodes:",
-            format!("quorate node drain {id}"),
-        )];
+        let remedies = cluster.for_full_disk(node);
         notices.push(Notice::new(Urgency::Soon, text, &remedies));
     }
     if node.apply_lag > LAG_MAX_ENTRIES {
@@ -305,7 +325,14 @@ fn node_notices(node: &NodeStatus) -> Vec<Notice> {
             "Anti-entropy repair has not completed on node {id} for {} minutes.",
             node.repair_lag_ms / 60_000
         );
-        let remedies = [("Run a repair now:", "quorate repair".to_owned())];
+        let remedies = if cluster.are_all_reachable() {
+            [("Run a repair now:", "quorate repair".to_owned())]
+        } else {
+            [(
+                "It cannot complete until the unreachable nodes are started or removed.",
+                String::new(),
+            )]
+        };
         notices.push(Notice::new(Urgency::Soon, text, &remedies));
     }
     if node.draining {
@@ -316,7 +343,7 @@ fn node_notices(node: &NodeStatus) -> Vec<Notice> {
         let remedies = [
             ("Check its progress:", format!("quorate node drain {id}")),
             (
-                "Once it is empty, remove it:",
+                "Once it is empty, stop it. If its ID will never be needed again, first remove it:",
                 format!("quorate node remove {id}"),
             ),
         ];
@@ -336,18 +363,23 @@ fn node_notices(node: &NodeStatus) -> Vec<Notice> {
 }
 
 /// Returns the notices for the alarms of a reachable node.
-fn alarm_notices(node: &NodeStatus) -> Vec<Notice> {
+fn alarm_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
     if node.trouble.is_empty() {
         return Vec::new();
     }
     let id = node.id;
-    let new_disk = format!("quorate server --id {id} --dir EMPTY-DIR …");
     let mut remedies: Vec<(&str, String)> = Vec::new();
     for kind in &node.alarms {
         remedies.push(match kind.as_str() {
             "clock" => ("Synchronize the machine's clock and keep it synchronized:", "timedatectl set-ntp true".to_owned()),
-            "replicas-differ" => ("Stop the diverged node and restart it with an empty data directory. It recovers from the other nodes:", "quorate server --id N --dir EMPTY-DIR …".to_owned()),
-            "stopped-replica" => ("Find the disk that was replaced or restored, and restart its node with an empty data directory:", new_disk.clone()),
+            "replicas-differ" if !cluster.are_all_reachable() => ("Start the unreachable nodes first: only a majority can rebuild the diverged replica.", String::new()),
+            "replicas-differ" => ("If all keyspaces have at least three replicas, restart the diverged node with an empty data directory:", "quorate server --id N --dir EMPTY-DIR …".to_owned()),
+            "stopped-replica" => cluster.for_lost_data(NodeId(id)),
+            "certificate-expired" => ("Renew the CA if it has expired, issue a certificate, and copy it to the node, which reloads it:", "quorate cert create-node HOST… --overwrite".to_owned()),
+            "disk-full" => {
+                remedies.extend(cluster.for_full_disk(node));
+                continue;
+            }
             "secret-key" => ("Add the missing key to the node's --secret-keys file. To compare the nodes' keys:", "quorate config secret keys".to_owned()),
             "disk-stalled" => ("Check the node's disk. Other nodes serve its requests in the meantime:", "iostat -x 1".to_owned()),
             "range-stalled" | "task-failing" => ("Check the replicas of the range, then the node's log:", "quorate ranges".to_owned()),
@@ -355,7 +387,7 @@ fn alarm_notices(node: &NodeStatus) -> Vec<Notice> {
         });
     }
     if node.alarms.is_empty() {
-        remedies.push(("If its disk is full, free some space and restart it. If the disk is lost, restart it with an empty data directory:", new_disk));
+        remedies.push(cluster.for_lost_data(NodeId(id)));
     }
     let text = format!("Node {id}: {}.", node.trouble.trim_end_matches('.'));
     vec![Notice::new(Urgency::Now, text, &remedies)]
@@ -378,6 +410,24 @@ fn flapping_notices(node: &NodeStatus) -> Vec<Notice> {
     flapping.map(notice).collect()
 }
 
+/// Returns a notice for a keyspace that tolerates no failure, although there are enough nodes.
+fn replication_notice(keyspace: &KeyspaceView, catalog: &CatalogView) -> Option<Notice> {
+    let (name, replicas) = (&keyspace.name, keyspace.options.replication);
+    let can_raise = catalog.cluster_version() >= REPLICATION_VERSION
+        && catalog.available_nodes().count() >= usize::from(REPLICATION_DEFAULT);
+    if replicas >= REPLICATION_DEFAULT || keyspace.has_automatic_replication || !can_raise {
+        return None;
+    }
+    let replicas = pluralize(replicas.into(), "replica");
+    let text = format!("Keyspace `{name}` has {replicas}, so one failure costs it its majority.");
+    let command = format!("quorate keyspace alter {name} --replication {REPLICATION_DEFAULT}");
+    Some(Notice::new(
+        Urgency::Note,
+        text,
+        &[("Add replicas:", command)],
+    ))
+}
+
 /// Returns a notice if all nodes run a newer version but the upgrade has not been finished.
 fn upgrade_notice(status: &StatusResponse) -> Option<Notice> {
     let versions = status.nodes.iter().filter(|node| !is_scaled_down(node));
@@ -397,8 +447,8 @@ fn upgrade_notice(status: &StatusResponse) -> Option<Notice> {
 /// Returns the notice for a hot key.
 fn hot_key_notice(hot: &HotKey) -> Notice {
     let text = format!(
-        "Key `{}` in keyspace `{}` receives {:.0} % of the {} requests per second to range {}. Read it at a \
-         level that any replica can serve, such as stale, or split it into several keys.",
+        "Key `{}` in keyspace `{}` receives {:.0} % of the {} requests per second to range {}. Split it into \
+         several keys or, if these are reads, use a level that any replica can serve.",
         hot.key.escape_ascii(),
         hot.keyspace,
         hot.share * 100.0,
@@ -410,6 +460,10 @@ fn hot_key_notice(hot: &HotKey) -> Notice {
 
 #[cfg(test)]
 mod tests {
+    use quorate_cluster::catalog::first_catalog;
+    use quorate_cluster::version::with_version_raised;
+    use quorate_proto::internal::CatalogNode;
+
     use super::*;
 
     fn healthy(id: u64) -> NodeStatus {
@@ -420,37 +474,56 @@ mod tests {
         }
     }
 
+    /// The commands suggested for the first of `count` nodes, of which the first `affected` have a problem.
+    fn commands(count: u64, affected: usize, problem: impl Fn(&mut NodeStatus)) -> Vec<String> {
+        let members = (1..=count).map(|id| CatalogNode {
+            id,
+            weight: 1,
+            ..CatalogNode::default()
+        });
+        let voters = Vec::from_iter((1..=count.min(3)).map(NodeId));
+        let first = first_catalog("c", members.collect(), &voters).unwrap();
+        let upgraded = with_version_raised(&first, |_| Some(REPLICATION_VERSION)).unwrap();
+        let catalog = CatalogView::new(upgraded).unwrap();
+        let mut nodes = Vec::from_iter((1..=count).map(healthy));
+        nodes.iter_mut().take(affected).for_each(problem);
+        let notices = node_notices(
+            &nodes[0],
+            Remedies {
+                catalog: &catalog,
+                nodes: &nodes,
+            },
+        );
+        let remedies = notices.into_iter().flat_map(|notice| notice.remedies);
+        remedies.map(|remedy| remedy.command).collect()
+    }
+
     #[test]
-    fn each_node_problem_suggests_a_command() {
-        assert!(node_notices(&healthy(1)).is_empty());
-        let check = |node: NodeStatus, expected: &str| {
-            let notices = node_notices(&node);
-            let commands = notices.iter().flat_map(|notice| &notice.remedies);
-            let commands: Vec<&str> = commands.map(|one| &*one.command).collect();
-            assert!(commands.contains(&expected), "{notices:?}");
+    fn each_node_problem_suggests_a_command_that_can_succeed() {
+        let down = |node: &mut NodeStatus| node.reachable = false;
+        assert!(commands(3, 0, down).is_empty());
+        assert_eq!(commands(4, 1, down)[1], "quorate node remove 1 --force");
+        assert_eq!(commands(3, 1, down)[1], "quorate node replace 1");
+        assert_eq!(commands(3, 2, down)[1], "quorate salvage --help");
+        let scaled_down = |node: &mut NodeStatus| (node.reachable, node.draining) = (false, true);
+        assert_eq!(
+            commands(4, 1, scaled_down)[0],
+            "quorate node drain 1 --cancel"
+        );
+
+        let full = |node: &mut NodeStatus| (node.disk_free_bytes, node.disk_total_bytes) = (5, 100);
+        assert_eq!(commands(4, 1, full)[1], "quorate node drain 1");
+        assert_eq!(commands(3, 1, full), ["quorate ranges"]);
+        assert_eq!(commands(4, 4, full), ["quorate ranges"]);
+
+        let failed = |node: &mut NodeStatus| node.trouble = "the log has failed".to_owned();
+        assert!(commands(3, 1, failed)[0].contains("EMPTY-DIR"));
+        assert_eq!(commands(1, 1, failed), ["quorate salvage --help"]);
+        let skewed = |node: &mut NodeStatus| {
+            node.trouble = "the clock is 3 s ahead".to_owned();
+            node.alarms = vec!["clock".to_owned()];
         };
-        let unreachable = NodeStatus {
-            reachable: false,
-            ..healthy(3)
-        };
-        let scaled_down = NodeStatus {
-            draining: true,
-            ..unreachable.clone()
-        };
-        check(scaled_down, "quorate node drain 3 --cancel");
-        check(unreachable, "quorate node replace 3");
-        let full = NodeStatus {
-            disk_free_bytes: 5,
-            disk_total_bytes: 100,
-            ..healthy(2)
-        };
-        check(full, "quorate node drain 2");
-        let clock_skewed = NodeStatus {
-            trouble: "the clock is 3 s ahead".to_owned(),
-            alarms: vec!["clock".to_owned()],
-            ..healthy(1)
-        };
-        check(clock_skewed, "timedatectl set-ntp true");
+        assert_eq!(commands(3, 1, skewed), ["timedatectl set-ntp true"]);
     }
 
     #[test]

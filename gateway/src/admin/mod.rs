@@ -8,6 +8,7 @@ pub(crate) mod explain;
 pub(crate) mod indexes;
 pub mod keyspaces;
 mod merge;
+mod remedies;
 pub(crate) mod repair;
 pub(crate) mod split;
 pub(crate) mod status;

@@ -2,7 +2,9 @@
 
 mod alerts;
 
-use crate::harness::{Cluster, READY_TIMEOUT, free_address, wait_until};
+use crate::harness::{
+    Cluster, READY_TIMEOUT, free_address, quorate_command, run_to_completion, wait_until,
+};
 use crate::ports::{expect, fetch};
 
 #[tokio::test]
@@ -31,12 +33,19 @@ async fn expired_certificate_fails_readiness_until_it_is_replaced() {
     let mut cluster = Cluster::launch(0);
     let certs = format!("--certs-dir={}", cluster.dir().join("certs").display());
     let (probes, listen) = (free_address(), free_address());
-    let issue = format!("cert create-node 127.0.0.1 --overwrite {certs} --endpoints={listen}");
-    cluster
-        .expect_line(0, &format!("cert create-ca {certs} --endpoints={listen}"))
-        .await;
-    cluster.expect_line(0, &issue).await;
-    cluster.add(1, listen, vec![certs, format!("--metrics-listen={probes}")]);
+    let cert = async |line: &str| {
+        let mut command = quorate_command();
+        command.arg("cert").args(line.split(' ')).arg(&certs);
+        let output = run_to_completion(command, b"").await;
+        assert_eq!(output.code, 0, "{output:?}");
+    };
+    cert("create-ca").await;
+    cert("create-node 127.0.0.1").await;
+    cluster.add(
+        1,
+        listen,
+        vec![certs.clone(), format!("--metrics-listen={probes}")],
+    );
     wait_until("the port", READY_TIMEOUT, async || {
         tokio::net::TcpStream::connect(probes).await.is_ok()
     })
@@ -48,9 +57,7 @@ async fn expired_certificate_fails_readiness_until_it_is_replaced() {
         .await;
     };
     wait_for("200 OK").await;
-    cluster
-        .expect_line(0, &format!("{issue} --valid-for=6s"))
-        .await;
+    cert("create-node 127.0.0.1 --overwrite --valid-for=6s").await;
     wait_for("node.crt expired").await;
     expect(503, probes, "GET /readyz", &[]).await;
     expect(200, probes, "GET /healthz", &[]).await;
@@ -59,6 +66,35 @@ async fn expired_certificate_fails_readiness_until_it_is_replaced() {
         metrics.contains("quorate_alarms{kind=\"certificate-expired\"} 1"),
         "{metrics}"
     );
-    cluster.expect_line(0, &issue).await;
+    cert("create-node 127.0.0.1 --overwrite").await;
     wait_for("200 OK").await;
+}
+
+#[tokio::test]
+async fn advised_commands_succeed() {
+    let mut cluster = Cluster::start(4).await;
+    cluster.expect_line(0, "upgrade finish").await;
+    cluster.node(4).kill();
+    follow_advice(&cluster, "node remove 4 --force").await;
+    cluster
+        .expect_line(0, "keyspace create single --replication 1")
+        .await;
+    follow_advice(&cluster, "keyspace alter single --replication 3").await;
+}
+
+/// Waits until `advise` suggests a command, runs it, and waits until the suggestion is gone.
+async fn follow_advice(cluster: &Cluster, command: &str) {
+    let is_advised = async || {
+        cluster
+            .expect_line(0, "advise")
+            .await
+            .text()
+            .contains(command)
+    };
+    wait_until(command, READY_TIMEOUT, &is_advised).await;
+    cluster.expect_line(0, command).await;
+    wait_until("the notice to end", READY_TIMEOUT, async || {
+        !is_advised().await
+    })
+    .await;
 }

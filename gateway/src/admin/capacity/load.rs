@@ -120,9 +120,12 @@ fn cpus(node: &NodeStatus) -> Option<f64> {
 /// Groups nodes into pools that share their load. If there are no more zones than replicas per range, each
 /// zone holds all data and is its own pool, because a node can only relieve nodes in the same zone.
 pub(super) fn pools(nodes: &[NodeStatus], copies: usize) -> Vec<Load<'_>> {
-    let mut zones: BTreeMap<&str, Vec<&NodeStatus>> = BTreeMap::new();
+    let mut zones: BTreeMap<(&str, &str), Vec<&NodeStatus>> = BTreeMap::new();
     for node in nodes {
-        zones.entry(&node.zone).or_default().push(node);
+        zones
+            .entry((node.region.as_str(), node.zone.as_str()))
+            .or_default()
+            .push(node);
     }
     if zones.len() > copies {
         return vec![Load::measure(nodes.iter().collect())];

@@ -1,21 +1,29 @@
 //! The text of the capacity advice, with the commands that add or remove nodes.
 
+use quorate_proto::v1::NodeStatus;
 use quorate_types::NodeId;
 
 use super::load::Load;
-use super::{Capacity, SCALE_IN, SCALE_OUT, Verdict};
+use super::{Capacity, Layout, SCALE_OUT, Verdict};
 use crate::admin::advice::{Remedy, format_list, format_nodes, pluralize};
 
 const DAYS_A_YEAR: u32 = 365;
 /// The zone of a node that was started without one.
 const ZONE_DEFAULT: &str = "default";
 
-/// Fills in the reasons and remedies. `pools` are the groups of nodes that share their load.
-pub(super) fn explain(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>], free_id: u64) {
+/// Fills in the reasons and remedies. `pools` are the groups of nodes that share their load, and
+/// `surplus` is the node to remove.
+pub(super) fn explain(
+    capacity: &mut Capacity,
+    all: &Load<'_>,
+    pools: &[Load<'_>],
+    layout: &Layout,
+    surplus: Option<u64>,
+) {
     let nodes = pluralize(all.active_count, "node");
     match capacity.verdict {
-        Verdict::Add => explain_add(capacity, all, pools, free_id),
-        Verdict::Remove => explain_remove(capacity, all, pools),
+        Verdict::Add => explain_add(capacity, all, pools, layout),
+        Verdict::Remove => explain_remove(capacity, all, surplus),
         Verdict::Spread => explain_spread(capacity, all),
         Verdict::Enough => {
             let are = if all.active_count == 1 { "is" } else { "are" };
@@ -43,13 +51,16 @@ pub(super) fn explain(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>
     }
 }
 
-fn explain_add(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>], free_id: u64) {
+fn explain_add(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>], layout: &Layout) {
     let overloaded = pools
         .iter()
         .filter(|pool| pool.nodes_needed(&SCALE_OUT) > pool.active_count);
     let overloaded: Vec<&Load<'_>> = overloaded.collect();
-    let zone = |pool: &&Load<'_>| pool.nodes.first().map_or("", |node| &node.zone).to_owned();
-    let zones: Vec<String> = overloaded.iter().map(zone).collect();
+    let zones = Vec::from_iter(
+        overloaded
+            .iter()
+            .filter_map(|pool| pool.nodes.first().copied().map(zone_name)),
+    );
     let (location, loaded) = match (&overloaded[..], &zones[..]) {
         // One pool covers all zones.
         _ if pools.len() == 1 => (String::new(), all),
@@ -63,23 +74,42 @@ fn explain_add(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>], free
     let text = format!("Add {more}{location}: {}.", describe_usage(loaded));
     capacity.reasons.push(text);
     capacity.reasons.extend(describe_forecast(capacity, all));
-    let mut command = format!("quorate server --id {free_id} --dir DIR --listen HOST:PORT --join");
+    let Layout {
+        free_id, cluster, ..
+    } = layout;
+    let mut command = format!(
+        "quorate server --id {free_id} --cluster {cluster} --dir DIR --listen HOST:PORT --join"
+    );
     if let Some(peer) = all.nodes.iter().find(|node| node.reachable) {
         command += &format!(" --peer {}={}", peer.id, peer.endpoint);
     }
-    let in_zone = |zone: &str| all.nodes.iter().filter(|node| node.zone == zone).count();
+    let in_zone = |zone: String| {
+        all.nodes
+            .iter()
+            .filter(|node| zone_name(node) == zone)
+            .count()
+    };
     let overloaded_nodes = overloaded.iter().flat_map(|pool| &pool.nodes);
-    let emptiest = overloaded_nodes.map(|node| node.zone.as_str());
-    let emptiest = emptiest.min_by_key(|zone| in_zone(zone));
-    if let Some(zone) = emptiest.filter(|zone| *zone != ZONE_DEFAULT) {
-        command += &format!(" --zone {zone}");
+    match overloaded_nodes.min_by_key(|node| in_zone(zone_name(node))) {
+        Some(node) if !node.region.is_empty() => {
+            command += &format!(" --locality region={},zone={}", node.region, node.zone)
+        }
+        Some(node) if node.zone != ZONE_DEFAULT => command += &format!(" --zone {}", node.zone),
+        Some(_) | None => {}
     }
-    let description =
-        "Start it on its own machine, with the same certificates and options as the other nodes:";
+    let description = "Start it on its own machine, with a certificate for its host and the options of the other nodes:";
     capacity.remedies.push(Remedy::new(description, command));
 }
 
-fn explain_remove(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>]) {
+/// A node's zone, with its region if it has one.
+fn zone_name(node: &NodeStatus) -> String {
+    match node.region.as_str() {
+        "" => node.zone.clone(),
+        region => format!("{region}/{}", node.zone),
+    }
+}
+
+fn explain_remove(capacity: &mut Capacity, all: &Load<'_>, surplus: Option<u64>) {
     let text = format!(
         "{} of {} would be enough: {}.",
         capacity.nodes_wanted,
@@ -88,19 +118,14 @@ fn explain_remove(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>]) {
     );
     capacity.reasons.push(text);
     capacity.reasons.extend(describe_forecast(capacity, all));
-    let idle = pools
-        .iter()
-        .filter(|pool| pool.nodes_needed(&SCALE_IN) < pool.active_count);
-    // Suggest the highest ID: deployments that number nodes by machine remove the last one first.
-    let last = idle.flat_map(|pool| &pool.nodes).map(|node| node.id).max();
-    if let Some(id) = last {
+    if let Some(id) = surplus {
         let remedies = [
             (
                 "Move its ranges to the other nodes:",
                 format!("quorate node drain {id}"),
             ),
             (
-                "Then remove and stop it:",
+                "Then remove and stop it. In Kubernetes, which reuses its ID, only scale down:",
                 format!("quorate node remove {id}"),
             ),
         ];
@@ -129,8 +154,12 @@ fn explain_spread(capacity: &mut Capacity, all: &Load<'_>) {
             "quorate ranges",
         ),
         (
-            "Split the busiest or largest range, so that other nodes can take part of it:",
+            "If the busiest or largest range is in an ordered keyspace, split it:",
             "quorate range split KEY --keyspace NAME",
+        ),
+        (
+            "A hot key, a hash partition and an etcd keyspace cannot be split; they need larger machines.",
+            "",
         ),
     ];
     let remedies =

@@ -12,6 +12,7 @@ mod tests;
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::placement::DEFICIT_MIN;
 use quorate_proto::v1::NodeStatus;
+use quorate_types::limits::REPLICATION_DEFAULT;
 
 use self::load::{Load, UtilizationTarget, pools};
 use super::advice::Remedy;
@@ -59,9 +60,13 @@ impl Verdict {
 }
 
 /// The facts from the catalog that capacity advice depends on.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Layout {
-    /// The largest number of replicas of any range.
+    /// The cluster's name.
+    cluster: String,
+    /// Whether the number of replicas will grow once there are enough nodes.
+    replication_grows: bool,
+    /// The largest number of replicas that any range needs.
     replication: usize,
     /// The total number of replicas of all ranges: the units of load that nodes can share.
     replicas: usize,
@@ -70,12 +75,19 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    pub(crate) fn new(catalog: &CatalogView) -> Layout {
+    pub(crate) fn new(catalog: &CatalogView, cluster: &str) -> Layout {
         let ranges = || catalog.keyspaces().iter().flat_map(|one| &one.ranges);
-        let replication = ranges().map(|range| range.replicas.len());
-        let replication = replication.chain([catalog.meta_voters().len()]);
+        let keyspaces = || catalog.keyspaces().iter();
+        let replication = keyspaces().map(|one| usize::from(one.options.replication));
+        // The meta range gives up further replicas when their nodes are drained.
+        let meta_replicas = catalog.meta_voters().len().min(REPLICATION_DEFAULT.into());
+        let replication = replication.chain([meta_replicas]);
         let ids = catalog.nodes().iter().map(|node| node.id.0);
         Layout {
+            cluster: cluster.to_owned(),
+            replication_grows: keyspaces().any(|one| {
+                one.has_automatic_replication && one.options.replication < REPLICATION_DEFAULT
+            }),
             replication: replication.max().unwrap_or(0),
             replicas: ranges().map(|range| range.replicas.len()).sum(),
             free_id: ids.max().unwrap_or(0) + 1,
@@ -108,7 +120,11 @@ pub(crate) struct Capacity {
 
 impl Capacity {
     /// Computes the advice from the status of all nodes, including unreachable ones.
-    pub(crate) fn new(nodes: &[NodeStatus], layout: &Layout) -> Capacity {
+    pub(crate) fn new(
+        nodes: &[NodeStatus],
+        layout: &Layout,
+        can_drain: impl Fn(u64) -> bool,
+    ) -> Capacity {
         let all = Load::measure(nodes.iter().collect());
         let hottest = all.hottest(SCALE_OUT.cpus);
         let mut pools = pools(nodes, layout.replication);
@@ -119,20 +135,31 @@ impl Capacity {
         let needed_total = pools
             .iter()
             .map(|pool| pool.nodes_needed(&SCALE_OUT).max(pool.active_count));
-        let needed_total: usize = needed_total.sum();
+        let mut needed_total: usize = needed_total.sum();
+        if layout.replication_grows
+            && (all.active_count + 1..=needed_total).contains(&REPLICATION_DEFAULT.into())
+        {
+            // The new nodes must also hold the additional replicas.
+            let factor = f64::from(REPLICATION_DEFAULT) / layout.replication.max(1) as f64;
+            let for_data = all.disk_load.unwrap_or(0.0) * factor / SCALE_OUT.disk;
+            needed_total = needed_total.max(for_data.ceil() as usize);
+        }
         let scale_out_count = needed_total
             .min(layout.useful_nodes_max())
             .max(all.active_count);
         let scale_in_count = min_nodes(&pools)
             .max(layout.replication)
             .min(all.active_count);
+        let surplus = (scale_in_count < all.active_count)
+            .then(|| surplus_node(&pools, can_drain))
+            .flatten();
         let (verdict, nodes_wanted) = if scale_out_count > all.active_count {
             (Verdict::Add, scale_out_count)
         } else if needed_total > all.active_count || hottest.is_some() {
             (Verdict::Spread, all.active_count)
         } else if all.cpu_load.is_none() {
             (Verdict::Unknown, all.active_count)
-        } else if scale_in_count < all.active_count {
+        } else if surplus.is_some() {
             (Verdict::Remove, scale_in_count)
         } else {
             (Verdict::Enough, all.active_count)
@@ -147,9 +174,20 @@ impl Capacity {
             disk_share: all.disk_share(all.active_count),
             full_in_days: all.full_in_days(),
         };
-        messages::explain(&mut capacity, &all, &pools, layout.free_id);
+        messages::explain(&mut capacity, &all, &pools, layout, surplus);
         capacity
     }
+}
+
+/// Returns the node to remove next. It has the highest possible ID, because deployments that number nodes by
+/// machine remove the last one first.
+fn surplus_node(pools: &[Load<'_>], can_drain: impl Fn(u64) -> bool) -> Option<u64> {
+    let idle = pools
+        .iter()
+        .filter(|pool| pool.nodes_needed(&SCALE_IN) < pool.active_count);
+    let mut ids = Vec::from_iter(idle.flat_map(|pool| &pool.nodes).map(|node| node.id));
+    ids.sort_unstable();
+    ids.into_iter().rfind(|id| can_drain(*id))
 }
 
 /// Returns the fewest nodes that keep every pool within `SCALE_IN`. Returns the current number while any node

@@ -9,6 +9,8 @@ const HOUR: u64 = 3_600;
 struct TestCluster {
     nodes: Vec<NodeStatus>,
     layout: Layout,
+    /// The nodes that cannot be drained.
+    required: Vec<u64>,
 }
 
 /// Builds one node per CPU utilization in `shares`, each with 30 GiB of data on a 100 GiB disk.
@@ -28,7 +30,10 @@ fn cluster_with_cpu(shares: &[f64]) -> TestCluster {
     };
     TestCluster {
         nodes: (1..).zip(shares).map(node).collect(),
+        required: Vec::new(),
         layout: Layout {
+            cluster: "prod".to_owned(),
+            replication_grows: false,
             replication: 3,
             replicas: 48,
             free_id: shares.len() as u64 + 1,
@@ -63,7 +68,7 @@ impl TestCluster {
     /// Asserts the verdict and the recommended number of nodes, and that the advice contains all of
     /// `phrases`.
     fn check(&self, verdict: Verdict, nodes_wanted: usize, phrases: &[&str]) {
-        let capacity = Capacity::new(&self.nodes, &self.layout);
+        let capacity = Capacity::new(&self.nodes, &self.layout, |id| !self.required.contains(&id));
         assert_eq!(
             (capacity.verdict, capacity.nodes_wanted),
             (verdict, nodes_wanted),
@@ -96,8 +101,7 @@ fn lightly_loaded_cluster_has_enough_nodes() {
 #[test]
 fn busy_cluster_needs_more_nodes() {
     let add = "Add a node: CPU usage is 75 %";
-    let command =
-        "quorate server --id 4 --dir DIR --listen HOST:PORT --join --peer 1=node-1:7450\"";
+    let command = "quorate server --id 4 --cluster prod --dir DIR --listen HOST:PORT --join --peer 1=node-1:7450\"";
     let then = "With 4 nodes, CPU usage would be 56 %.";
     cluster_with_cpu(&[0.75; 3]).check(Verdict::Add, 4, &[add, command, then]);
     cluster_with_cpu(&[0.95; 3]).check(Verdict::Add, 5, &["Add 2 nodes"]);
@@ -193,4 +197,24 @@ fn zones_are_assessed_separately() {
     // With more zones than replicas per range, all nodes form one pool.
     let many = cluster_with_cpu(&[0.7; 4]).zones(&["a", "b", "c", "d"]);
     many.check(Verdict::Add, 5, &["Add a node: "]);
+}
+
+#[test]
+fn only_a_node_that_can_be_drained_is_removed() {
+    let mut idle = cluster_with_cpu(&[0.01; 4]).with_all_nodes(|node| node.data_bytes = GIB);
+    idle.required = vec![4];
+    idle.check(Verdict::Remove, 3, &["quorate node drain 3"]);
+    idle.required = vec![1, 2, 3, 4];
+    idle.check(Verdict::Enough, 4, &[]);
+}
+
+#[test]
+fn new_nodes_get_a_region_and_space_for_new_replicas() {
+    let regions = cluster_with_cpu(&[0.4, 0.7, 0.4])
+        .with_all_nodes(|node| node.region = format!("r{}", node.id));
+    regions.check(Verdict::Add, 4, &["--locality region=r2,zone=default"]);
+    let mut pair =
+        cluster_with_cpu(&[0.1; 2]).with_all_nodes(|node| node.disk_free_bytes = 10 * GIB);
+    (pair.layout.replication, pair.layout.replication_grows) = (1, true);
+    pair.check(Verdict::Add, 7, &[]);
 }
