@@ -97,6 +97,27 @@ fn store_that_accepts_no_write_at_the_end_fails() {
 }
 
 #[test]
+fn final_reads_cover_retired_keys() {
+    let dir = TempDir::new().unwrap();
+    // Only the final reads come from a process that has never written. For them, the first key is gone.
+    let hook = r#"case $call in *write*) wrote=1;; *cas*) echo "{\"type\":\"fail\"}"; continue;; esac
+        [ -n "$wrote" ] || [ $key != key0 ] || key=missing"#;
+    let (store, out) = (
+        adapter(dir.path(), "files", hook, ""),
+        dir.path().join("out"),
+    );
+    let output = jepsen(
+        &out,
+        "run --hosts=proxy --nodes=1 --clients=1 --rate=5000 --time=4s",
+        &[&store],
+    );
+    assert_eq!(
+        results(&out, &output, 1)["headline"],
+        "1 key not linearizable"
+    );
+}
+
+#[test]
 fn check_names_the_failed_step_and_shows_standard_error() {
     for (hook, levels, expected) in [
         ("", "", "FAILED  register: cas"),

@@ -137,9 +137,13 @@ pub(super) fn random_steps(keys: &Keys, random: &mut Random) -> Vec<Step> {
     (0..count).map(step).collect()
 }
 
-/// The steps of a final read.
-pub(super) fn final_steps(keys: &Keys) -> Vec<Step> {
-    keys.active().into_iter().map(Step::Read).collect()
+/// The transactions of the final reads. They cover retired keys too, whose last appends may have been lost.
+pub(super) fn final_reads(keys: &Keys) -> Vec<Vec<Step>> {
+    const KEYS_PER_READ: usize = 4;
+    let used = keys.used();
+    used.chunks(KEYS_PER_READ)
+        .map(|keys| keys.iter().copied().map(Step::Read).collect())
+        .collect()
 }
 
 /// The steps as the value of an invocation.
@@ -172,7 +176,9 @@ impl Workload for Append {
     }
 
     async fn finish(&self, caller: &mut Caller) {
-        call(caller, &final_steps(&self.keys)).await;
+        for steps in final_reads(&self.keys) {
+            call(caller, &steps).await;
+        }
     }
 
     fn model(&self) -> (Model, Options) {

@@ -83,6 +83,18 @@ impl Workload for Batch {
         caller.call(invocation, run(&client, &keys)).await;
     }
 
+    async fn finish(&self, caller: &mut Caller) {
+        let client = caller.client(0);
+        for key in self.keys.used() {
+            let invocation = Invocation {
+                f: "txn",
+                key: None,
+                value: json!([["r", key, null]]),
+            };
+            caller.call(invocation, run(&client, &[(key, None)])).await;
+        }
+    }
+
     fn model(&self) -> (Model, Options) {
         let options = Options {
             closed: true,

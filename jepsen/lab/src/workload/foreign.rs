@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Mutex;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::future::join_all;
@@ -24,6 +25,9 @@ pub(super) const SUPPORTED: [WorkloadKind; 5] = [
 ];
 /// The key in the calls of workloads that have a single object, or keys inside their values.
 const ONLY_KEY: i64 = 0;
+/// The pause after a call that was not served. Without it, quick refusals during an election would outnumber
+/// all other calls.
+const BACKOFF: Duration = Duration::from_millis(200);
 
 /// One of the [`SUPPORTED`] workloads.
 pub(super) struct Foreign {
@@ -80,8 +84,11 @@ impl Foreign {
             key,
             value: value.clone(),
         };
+        let mut is_served = true;
         let work = async {
-            match client.call(f, key.unwrap_or(ONLY_KEY), value.clone()).await {
+            let response = client.call(f, key.unwrap_or(ONLY_KEY), value.clone()).await;
+            is_served = matches!(response, Response::Ok(_) | Response::Fail(None));
+            match response {
                 Response::Ok(result) => {
                     let result = match (f, self.kind, result) {
                         ("read", WorkloadKind::Set, Json::Null) => json!([]),
@@ -97,7 +104,11 @@ impl Foreign {
                 Response::Info(problem) => Came::Unknown(problem),
             }
         };
-        caller.record(invocation, work).await
+        let result = caller.record(invocation, work).await;
+        if !is_served {
+            tokio::time::sleep(BACKOFF).await;
+        }
+        result
     }
 
     async fn register_step(&self, caller: &mut Caller) {
@@ -176,18 +187,15 @@ impl Workload for Foreign {
     async fn finish(&self, caller: &mut Caller) {
         match self.kind {
             WorkloadKind::Register => {
-                for key in self.keys.active() {
+                for key in self.keys.used() {
                     self.call(caller, "read", Some(key), Json::Null).await;
                 }
             }
             WorkloadKind::Append => {
-                self.call(
-                    caller,
-                    "txn",
-                    None,
-                    append::invoked(&append::final_steps(&self.keys)),
-                )
-                .await;
+                for steps in append::final_reads(&self.keys) {
+                    self.call(caller, "txn", None, append::invoked(&steps))
+                        .await;
+                }
             }
             _ => {
                 self.call(caller, "read", None, Json::Null).await;

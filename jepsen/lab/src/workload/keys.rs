@@ -42,12 +42,6 @@ impl Keys {
         (0..end).collect()
     }
 
-    /// The keys of the most recent calls.
-    pub(super) fn active(&self) -> Vec<i64> {
-        let mut used = self.used();
-        used.split_off(used.len().saturating_sub(self.active_keys as usize))
-    }
-
     /// Returns a new, unique value.
     pub(super) fn value(&self) -> i64 {
         self.values.fetch_add(1, Ordering::Relaxed) + 1

@@ -118,7 +118,7 @@ impl Workload for Register {
     }
 
     async fn finish(&self, caller: &mut Caller) {
-        for key in self.keys.active() {
+        for key in self.keys.used() {
             self.read(caller, key).await;
         }
     }
