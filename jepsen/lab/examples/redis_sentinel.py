@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 TIMEOUT_SECONDS = 1.0
-# Sentinel's defaults are far longer than the lab's faults.
+# Far shorter than Sentinel's defaults, so that a short run has several failovers.
 DOWN_AFTER_MS = 500
 FAILOVER_TIMEOUT_MS = 1500
 
