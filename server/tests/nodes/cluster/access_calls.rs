@@ -34,7 +34,7 @@ const PUBLIC_RPCS: [&str; 5] = [
     "/quorate.v1.Access/Login",
 ];
 /// RPCs open to every authenticated user: they describe nodes or the caller, and reveal no keys.
-const AUTHENTICATED_RPCS: [&str; 10] = [
+const AUTHENTICATED_RPCS: [&str; 11] = [
     "/etcdserverpb.Auth/AuthStatus",
     "/etcdserverpb.Cluster/MemberList",
     "/etcdserverpb.Maintenance/Status",
@@ -43,6 +43,8 @@ const AUTHENTICATED_RPCS: [&str; 10] = [
     "/quorate.v1.Access/ShowAccess",
     "/quorate.v1.Admin/Advise",
     "/quorate.v1.Admin/Ring",
+    // Only the IDs of encryption keys, which the alarms in the status name too.
+    "/quorate.v1.Admin/SecretKeys",
     "/quorate.v1.Admin/Status",
     // The handle in the sample request refers to no range.
     "/quorate.v1.Kv/Outcome",
