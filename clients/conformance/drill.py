@@ -51,7 +51,8 @@ class Nodes(Cluster):
 
     def __init__(self, home):
         self.home, self.program, self._processes = home, os.environ["QUORATE"], []
-        self.environment = {"PATH": os.environ["PATH"], "HOME": str(home)}
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
+        self.environment = {**inherited, "HOME": str(home)}
         addresses = free_addresses(2 * len(NODES))
         self.endpoints, self._pages = addresses[::2], addresses[1::2]
         self.root_certs, self.ca_only = home / "certs", home / "ca"
@@ -127,7 +128,7 @@ class Command:
             reload = "cat out >> versions && ! grep -q ^bad out && touch pid"
             command += ["--prefix=app/", "template", "out", "--mode=0600", "--on-change", reload]
         with (directory / "log").open("a") as log:
-            self.process = subprocess.Popen(command, cwd=directory, env=nodes.environment, stderr=log)
+            self.process = subprocess.Popen(command, cwd=directory, env=nodes.environment, stdout=log, stderr=log)
 
     def start(self):
         eventually(lambda: (self._directory, self.is_serving()), (self._directory, True))

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import shutil
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -12,6 +13,7 @@ from processes import eventually
 
 # So many consecutive replacements include every kind.
 ALL_KINDS = len(KINDS) // 3
+ROLLOUT_SECONDS = 300
 
 
 def settings(version):
@@ -22,18 +24,28 @@ def apply(nodes, version, options=""):
     web = {"version": version, "host": f"db-{version}", "password": f"password-{version}"}
     path = nodes.home / "app.json"
     path.write_text(json.dumps({"web": {**web, "reject": "yes"} if version == "bad" else web}))
-    return json.loads(nodes.run(f"config apply app --output json {options}", path, check=False).stdout)
+    return json.loads(nodes.run(f"config apply app --output json {options}", path).stdout)
+
+
+def status(nodes, prefix):
+    return json.loads(nodes.run(f"config status {prefix} --output json").stdout)
 
 
 def instances(nodes):
-    found = [json.loads(nodes.run(f"config status {it} --output json").stdout) for it in ("app", "app/web")]
-    return [instance for status in found for instance in status["instances"]]
+    return status(nodes, "app")["instances"] + status(nodes, "app/web")["instances"]
 
 
 def roll_out(nodes, fleet, version):
     """Waits until the whole fleet reports, then returns the final record of a rollout."""
     eventually(lambda: fleet.check() or sum(it["healthy"] for it in instances(nodes)) >= len(KINDS) - 1, True)
-    return apply(nodes, version, "--stages 1,25%,100% --bake 3s")
+    rollout = apply(nodes, version, "--stages 1,25%,100% --bake 3s --detach")
+    deadline = time.monotonic() + ROLLOUT_SECONDS
+    while rollout["running"]:
+        assert time.monotonic() < deadline, rollout
+        fleet.await_replacements(1)
+        rollout = status(nodes, "app")["rollout"]
+    print(f"{version}: {rollout['summary']}")
+    return rollout
 
 
 def set_up(nodes):
