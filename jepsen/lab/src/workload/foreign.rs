@@ -25,6 +25,8 @@ pub(super) const SUPPORTED: [WorkloadKind; 5] = [
 ];
 /// The key in the calls of workloads that have a single object, or keys inside their values.
 const ONLY_KEY: i64 = 0;
+/// Registers from this key on are written once, so that no later write can hide a loss.
+const FIRST_WRITE_ONCE_KEY: i64 = 1_000_000_000;
 /// The pause after a call that was not served. Without it, quick refusals during an election would outnumber
 /// all other calls.
 const BACKOFF: Duration = Duration::from_millis(200);
@@ -35,6 +37,8 @@ pub(super) struct Foreign {
     kind: WorkloadKind,
     model: (Model, Options),
     keys: Keys,
+    /// The acknowledged write-once keys that have not had a final read.
+    unread: Mutex<Vec<i64>>,
     /// The run's output directory.
     dir: PathBuf,
     /// One client process per caller.
@@ -55,6 +59,7 @@ impl Foreign {
             model,
             keys: Keys::new(4, 150),
             clients: Mutex::default(),
+            unread: Mutex::default(),
         }
     }
 
@@ -111,12 +116,31 @@ impl Foreign {
         result
     }
 
+    fn add_unread(&self, key: i64) {
+        self.unread.lock().expect("lock is not poisoned").push(key);
+    }
+
+    fn take_unread(&self) -> Option<i64> {
+        self.unread.lock().expect("lock is not poisoned").pop()
+    }
+
     async fn register_step(&self, caller: &mut Caller) {
         let key = self.keys.key(&mut caller.random);
         match (caller.random.below(100), caller.last_reads.remove(&key)) {
             (75.., Some(seen)) => {
                 let value = json!([seen.values.first(), self.keys.value()]);
                 self.call(caller, "cas", Some(key), value).await;
+            }
+            (44..50, _) => {
+                let value = self.keys.value();
+                let key = FIRST_WRITE_ONCE_KEY + value;
+                if self
+                    .call(caller, "write", Some(key), json!(value))
+                    .await
+                    .is_some()
+                {
+                    self.add_unread(key);
+                }
             }
             (50..75, _) => {
                 let value = json!(self.keys.value());
@@ -188,6 +212,9 @@ impl Workload for Foreign {
         match self.kind {
             WorkloadKind::Register => {
                 for key in self.keys.used() {
+                    self.call(caller, "read", Some(key), Json::Null).await;
+                }
+                while let Some(key) = self.take_unread() {
                     self.call(caller, "read", Some(key), Json::Null).await;
                 }
             }

@@ -61,6 +61,7 @@ pub(super) fn headline(store: &Comparison) -> String {
     let losses = match Vec::from_iter(losses) {
         _ if store.ledger.last_reads == 0 => "writes were not checked".to_owned(),
         none if none.is_empty() => writes_lost(0),
+        losses if store.breaches.is_empty() => list(&losses) + ", where durability is not promised",
         losses => list(&losses),
     };
     format!(
@@ -221,7 +222,7 @@ fn writes(comparison: &Comparison) -> Vec<(bool, String)> {
         .iter()
         .filter_map(|row| row.written.as_ref());
     let contended: usize = written.map(|written| written.contended_keys).sum();
-    if contended > 0 {
+    if ledger.conflicts > 0 {
         sentences.push((
             false,
             format!(
