@@ -6,6 +6,8 @@
 mod auth;
 mod clients;
 mod commands;
+#[cfg(target_os = "linux")]
+mod defragment;
 mod differential;
 mod generate;
 mod json;

@@ -4,6 +4,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs::{self, File, TryLockError};
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -20,6 +22,23 @@ use quorate_types::{KeyspaceId, NodeId, RangeId, keyspace_interval};
 use crate::BackupError;
 
 type BoxError = Box<dyn Error + Send + Sync>;
+
+const COPY_CHUNK_BYTES: usize = 64 << 10;
+
+/// Copies a file and leaves holes for its zeros. An engine file can be much longer than its data.
+fn copy_sparse(from: &Path, to: &Path) -> io::Result<()> {
+    let (from, to) = (File::open(from)?, File::create(to)?);
+    let len = from.metadata()?.len();
+    let (mut buffer, zeros) = (vec![0; COPY_CHUNK_BYTES], vec![0; COPY_CHUNK_BYTES]);
+    for offset in (0..len).step_by(COPY_CHUNK_BYTES) {
+        let chunk = &mut buffer[..(len - offset).min(COPY_CHUNK_BYTES as u64) as usize];
+        from.read_exact_at(chunk, offset)?;
+        if !zeros.starts_with(chunk) {
+            to.write_all_at(chunk, offset)?;
+        }
+    }
+    to.set_len(len)
+}
 
 /// The on-disk state of one node.
 pub(super) struct DataDir {
@@ -60,11 +79,8 @@ impl DataDir {
             fs::create_dir_all(copy.join(part))?;
             for entry in fs::read_dir(dir.join(part))? {
                 let entry = entry?;
-                std::io::copy(
-                    &mut File::open(entry.path())?,
-                    &mut File::create(copy.join(part).join(entry.file_name()))?,
-                )?;
-            }
+                copy_sparse(&entry.path(), &copy.join(part).join(entry.file_name()))?;
+}
         }
         let (disk, logs) = (RealDisk::shared(), copy.join("log"));
         let identity = inspect(&disk, &logs)?

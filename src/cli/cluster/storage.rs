@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -73,7 +74,10 @@ fn corrupt_log_error(error: &LogError) -> CliError {
     )
 }
 
-/// Names and sizes of the engine's files; empty if there are none yet.
+/// The unit of [`MetadataExt::blocks`].
+const STAT_BLOCK_BYTES: u64 = 512;
+
+/// Names and sizes of the engine's files, without their holes; empty if there are none yet.
 fn engine_files(dir: &Path) -> Result<Vec<(String, u64)>, CliError> {
     let listing = match fs::read_dir(dir) {
         Ok(listing) => listing,
@@ -86,7 +90,8 @@ fn engine_files(dir: &Path) -> Result<Vec<(String, u64)>, CliError> {
         let metadata = entry
             .metadata()
             .map_err(|error| CliError::file("stat", &entry.path(), error))?;
-        files.push((entry.file_name().display().to_string(), metadata.len()));
+        let bytes = metadata.len().min(metadata.blocks() * STAT_BLOCK_BYTES);
+files.push((entry.file_name().display().to_string(), bytes));
     }
     files.sort();
     Ok(files)
