@@ -242,10 +242,15 @@ async fn a_flush_waits_for_space() {
 async fn a_conversion_fills_no_holes() {
     let disk = SimDisk::new();
     let mut store = Store::open(&disk, Model::default());
-    store.put(0..360, 15_000); store.flush().await.unwrap();
+    store.put(0..360, 15_000);
+    store.flush().await.unwrap();
     store.delete((0..360).filter(|key| key % 60 < 40));
     store.forget_history().await.unwrap();
-    store.engine.reclaim_space(Reclaim::Everything).await.unwrap();
+    store
+        .engine
+        .reclaim_space(Reclaim::Everything)
+        .await
+        .unwrap();
     let before = disk.used_bytes();
     assert!(before < 3 * MIB, "{before}");
     store.engine.upgrade_format();

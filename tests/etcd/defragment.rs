@@ -11,7 +11,9 @@ const MIB: u64 = 1 << 20;
 async fn defragment_shrinks_files_that_can_then_be_inspected_and_salvaged() {
     let etcd = free_address().to_string();
     let mut cluster = Cluster::start_with(1, &[format!("--etcd-listen={etcd}")]).await;
-    cluster.expect_line(0, "keyspace create etcd --api etcd").await;
+    cluster
+        .expect_line(0, "keyspace create etcd --api etcd")
+        .await;
     let call = |path: &str, body: Value| -> Value {
         let response = send(&etcd, &format!("POST /v3/{path}"), &body.to_string()).unwrap();
         let (status, text) = (response.status, response.text().unwrap());
@@ -26,23 +28,37 @@ async fn defragment_shrinks_files_that_can_then_be_inspected_and_salvaged() {
     // Keys and values are in base64.
     let value = "dmFs".repeat(80_000);
     for number in 0..40 {
-        call("kv/put", json!({"key": format!("a{number:03}"), "value": value}));
+        call(
+            "kv/put",
+            json!({"key": format!("a{number:03}"), "value": value}),
+        );
     }
     let [size, in_use] = defragment();
     assert!(9 * MIB < in_use && in_use <= size, "{in_use} of {size}");
 
-    let deleted = call("kv/deleterange", json!({"key": "a000", "range_end": "a039"}));
-    call("kv/compaction", json!({"revision": deleted["header"]["revision"]}));
+    let deleted = call(
+        "kv/deleterange",
+        json!({"key": "a000", "range_end": "a039"}),
+    );
+    call(
+        "kv/compaction",
+        json!({"revision": deleted["header"]["revision"]}),
+    );
     let [size, in_use] = defragment();
     assert!(in_use <= size && size < 2 * MIB, "{in_use} of {size}");
 
     cluster.node(1).kill();
     let [dir, to] = ["node-1", "new"].map(|name| cluster.dir().join(name).display().to_string());
-    let report = cluster.expect(0, &["storage", "inspect", &dir, "--output=json"]).await.json();
+    let report = cluster
+        .expect(0, &["storage", "inspect", &dir, "--output=json"])
+        .await
+        .json();
     for file in report["engine"]["files"].as_array().unwrap() {
         assert!(file["bytes"].as_u64().unwrap() < 2 * MIB, "{file}");
     }
-    cluster.expect(0, &["salvage", &dir, "--to", &to, "--nodes=1"]).await;
+    cluster
+        .expect(0, &["salvage", &dir, "--to", &to, "--nodes=1"])
+        .await;
     std::fs::remove_dir_all(&dir).unwrap();
     std::fs::rename(format!("{to}/node-1"), &dir).unwrap();
     cluster.node(1).start();

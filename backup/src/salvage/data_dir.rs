@@ -80,7 +80,7 @@ impl DataDir {
             for entry in fs::read_dir(dir.join(part))? {
                 let entry = entry?;
                 copy_sparse(&entry.path(), &copy.join(part).join(entry.file_name()))?;
-}
+            }
         }
         let (disk, logs) = (RealDisk::shared(), copy.join("log"));
         let identity = inspect(&disk, &logs)?

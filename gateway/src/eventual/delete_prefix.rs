@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::v1;
-use quorate_types::{Revision, boxed_future};
+use quorate_types::{Mode, Revision, boxed_future};
 
 use crate::gateway::Gateway;
 use crate::request::consistency::EventualPlan;
@@ -53,12 +53,14 @@ impl Gateway {
                 _ => token.key,
             };
         }
+        // An overlay copies the deleted values to the WAL, so their size must limit and pace the steps.
+        let has_overlay = keyspace.options.mode == Mode::Mixed;
         let scan = v1::ScanRequest {
             keyspace: request.keyspace.clone(),
             prefix: request.key,
             start,
             limit: STEP_KEYS_MAX,
-            keys_only: true,
+            keys_only: !has_overlay,
             consistency: request.consistency.clone().map(for_scan),
             ..v1::ScanRequest::default()
         };
@@ -73,6 +75,13 @@ impl Gateway {
                 ..v1::DeleteResponse::default()
             });
         };
+        if has_overlay {
+            let bytes = page.entries.iter().map(|row| row.value.len()).sum();
+            let range = keyspace.route(&last.key).0.id;
+            self.node()
+                .admit_data(range, bytes, context.deadline)
+                .await?;
+        }
         let delete = |row: &v1::KeyValue| v1::Operation {
             operation: Some(v1::operation::Operation::Delete(v1::operation::Delete {
                 key: row.key.clone(),

@@ -304,7 +304,13 @@ impl Gateway {
         context: &Context,
     ) -> Result<(), GatewayError> {
         let bytes = request.key.len() + request.update.value_bytes();
-        if quorate_raft::update_adds_data(&request.update) {
+        // An overlay copies a key's committed value to the WAL, even to delete it.
+        let seeds_overlay = || {
+            let catalog = self.node().catalog();
+            let mode = catalog.range(request.range).map(|(it, _)| it.options.mode);
+            request.strong.is_empty() && mode == Some(Mode::Mixed)
+        };
+        if quorate_raft::update_adds_data(&request.update) || seeds_overlay() {
             self.node()
                 .admit_data(request.range, bytes, context.deadline)
                 .await?;

@@ -91,7 +91,7 @@ fn engine_files(dir: &Path) -> Result<Vec<(String, u64)>, CliError> {
             .metadata()
             .map_err(|error| CliError::file("stat", &entry.path(), error))?;
         let bytes = metadata.len().min(metadata.blocks() * STAT_BLOCK_BYTES);
-files.push((entry.file_name().display().to_string(), bytes));
+        files.push((entry.file_name().display().to_string(), bytes));
     }
     files.sort();
     Ok(files)

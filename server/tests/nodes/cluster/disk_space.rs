@@ -76,53 +76,80 @@ async fn await_space(world: &TestCluster) {
     }
 }
 
-#[test]
-fn a_full_cluster_serves_reads_deletes_and_renewals_and_then_resumes() {
-    for (mode, level) in [
-        ("strong", "linearizable"),
-        ("mixed", "eventual"),
-        ("eventual", "eventual"),
-    ] {
-        run_simulated(async {
-            let world = start(40 * MIB, mode).await;
-            let (keyspace, id) = ("default".to_owned(), 7);
-            let grant = v1::LeaseGrantRequest {
-                keyspace: keyspace.clone(),
-                id,
-                ttl_ms: 600_000,
-                ..Default::default()
-            };
-            world.request(0, Request::LeaseGrant(grant)).await.unwrap();
-            let keys = fill(&world, level).await;
-            assert!(keys > 100, "{mode}: only {keys} keys fit");
-            let reports = world.nodes[0].reports(&Default::default()).await;
-            let mut nodes = reports.into_iter().filter_map(|(_, report)| report?.node);
-            assert!(nodes.any(|node| node.alarms == ["disk-full"]), "{mode}");
-            assert!(world.get(1, get("bulk", "key/0000")).await.found);
-            let renewal = v1::LeaseKeepAliveRequest {
-                keyspace,
-                ids: vec![id],
-            };
-            world
-                .request(2, Request::LeaseKeepAlive(renewal))
-                .await
-                .unwrap();
-            let split = v1::SplitRangeRequest {
-                keyspace: "bulk".to_owned(),
-                key: "key/0050".into(),
-            };
-            let split = world.gateways[0]
-                .split_range(&split, Instant::now() + TIMEOUT)
-                .await;
-            assert_eq!(split.is_err(), mode == "eventual", "{split:?}");
-            sleep(Duration::from_secs(3)).await;
+/// A full cluster serves reads, deletes and renewals, and then resumes.
+fn fill_and_recover(mode: &str, level: &str) {
+    run_simulated(async {
+        let world = start(40 * MIB, mode).await;
+        let (keyspace, id) = ("default".to_owned(), 7);
+        let grant = v1::LeaseGrantRequest {
+            keyspace: keyspace.clone(),
+            id,
+            ttl_ms: 600_000,
+            ..Default::default()
+        };
+        world.request(0, Request::LeaseGrant(grant)).await.unwrap();
+        let keys = fill(&world, level).await;
+        assert!(keys > 100, "{mode}: only {keys} keys fit");
+        let reports = world.nodes[0].reports(&Default::default()).await;
+        let mut nodes = reports.into_iter().filter_map(|(_, report)| report?.node);
+        assert!(nodes.any(|node| node.alarms == ["disk-full"]), "{mode}");
+        assert!(world.get(1, get("bulk", "key/0000")).await.found);
+        let renewal = v1::LeaseKeepAliveRequest {
+            keyspace,
+            ids: vec![id],
+        };
+        world
+            .request(2, Request::LeaseKeepAlive(renewal))
+            .await
+            .unwrap();
+        let split = v1::SplitRangeRequest {
+            keyspace: "bulk".to_owned(),
+            key: "key/0050".into(),
+        };
+        let split = world.gateways[0]
+            .split_range(&split, Instant::now() + TIMEOUT)
+            .await;
+        assert_eq!(split.is_err(), mode == "eventual", "{split:?}");
+        sleep(Duration::from_secs(3)).await;
 
-            assert_eq!(delete_prefix(&world, "bulk", "key/", level).await, keys);
-            sleep(Duration::from_secs(20)).await;
-            await_space(&world).await;
-            write(&world, 0, level).await.unwrap();
-        });
-    }
+        let mut delete_level = level;
+        if mode == "mixed" {
+            for (key, prefix) in [("key/", true), ("key/0000", false)] {
+                let request = Request::Delete(v1::DeleteRequest {
+                    keyspace: "bulk".to_owned(),
+                    key: key.into(),
+                    prefix,
+                    consistency: crate::cluster::world::level(level),
+                    ..Default::default()
+                });
+                let error = world.request(0, request).await.unwrap_err();
+                assert_eq!(error.reason(), Some(Reason::DiskFull), "{error}");
+            }
+            delete_level = "linearizable";
+        }
+        assert_eq!(
+            delete_prefix(&world, "bulk", "key/", delete_level).await,
+            keys
+        );
+        sleep(Duration::from_secs(20)).await;
+        await_space(&world).await;
+        write(&world, 0, level).await.unwrap();
+    });
+}
+
+#[test]
+fn a_full_strong_keyspace_recovers() {
+    fill_and_recover("strong", "linearizable");
+}
+
+#[test]
+fn a_full_mixed_keyspace_recovers() {
+    fill_and_recover("mixed", "eventual");
+}
+
+#[test]
+fn a_full_eventual_keyspace_recovers() {
+    fill_and_recover("eventual", "eventual");
 }
 
 #[test]
