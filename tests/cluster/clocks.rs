@@ -139,15 +139,18 @@ async fn eventual_keyspace_works_after_its_only_node_started_with_a_wrong_clock(
     let mut cluster =
         Cluster::start_with(1, &[format!("--clock-offset-file={}", offset.display())]).await;
     cluster
-        .expect_line(0, "keyspace create hits --mode eventual --conflict counter")
+        .expect_line(
+            0,
+            "keyspace create hits --mode eventual --conflict counter --ttl 1s",
+        )
         .await;
     cluster.node(1).terminate().await;
     std::fs::write(&offset, AHEAD_MS).unwrap();
     cluster.node(1).start();
     // Only the eventual store is written, so no revision shows the wrong time.
     wait_until("an increment", READY_TIMEOUT, async || {
-        let increment = ["incr", "during", "--ttl", "1s", "--keyspace", "hits"];
-        !cluster.run(&increment).await.text().is_empty()
+        let increment = ["incr", "during", "--keyspace", "hits"];
+        cluster.run(&increment).await.code == 0
     })
     .await;
     std::fs::write(&offset, "0").unwrap();
