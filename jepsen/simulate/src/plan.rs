@@ -279,7 +279,12 @@ impl Plan {
         if nodes > settings.replication.max(3) as usize {
             generated.extend(join(seed, options.family, generated.len()));
         }
-        generated.extend(wrong_clocks::plan(seed, options.family, generated.len()));
+        generated.extend(wrong_clocks::plan(
+            seed,
+            options.family,
+            &workloads,
+            generated.len(),
+        ));
         generated.extend(crate::replication::plan(seed, options.family, &generated));
         generated.extend(disk_faults::plan(seed, options.family, generated.len()));
         let faults = match &options.only {

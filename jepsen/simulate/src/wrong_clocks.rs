@@ -33,7 +33,12 @@ const TTL: Duration = Duration::from_secs(2);
 
 /// In some seeds, plans one large error with a separate RNG, numbered from `first`. It affects one node or
 /// all, while they run or when they start.
-pub(crate) fn plan(seed: u64, family: Family, first: usize) -> Vec<ScheduledFault> {
+pub(crate) fn plan(
+    seed: u64,
+    family: Family,
+    workloads: &[Workload],
+    first: usize,
+) -> Vec<ScheduledFault> {
     let mut rng = SeededRng::new(seed ^ 0x1970);
     let is_enabled = match family {
         Family::Clocks => rng.percent(70),
@@ -42,8 +47,12 @@ pub(crate) fn plan(seed: u64, family: Family, first: usize) -> Vec<ScheduledFaul
     };
     let at = Duration::from_micros(rng.below(TIME_DEFAULT.as_micros() as u64 / 2));
     let duration = Duration::from_millis(1_000 + rng.below(2_500));
-    let (node, error_ms) = (rng.below(NODES.1), one_of(&mut rng, &ERRORS_MS));
+    let (node, mut error_ms) = (rng.below(NODES.1), one_of(&mut rng, &ERRORS_MS));
     let (is_everywhere, is_at_start) = (rng.percent(50), rng.percent(50));
+    if is_everywhere && workloads.contains(&Workload::Watches) {
+        // Its last watchers read the whole history, which rightly ends when all clocks pass it.
+        error_ms = error_ms.min(MINUTE_MS);
+    }
     let wrong = if is_everywhere {
         0..NODES.1
     } else {
