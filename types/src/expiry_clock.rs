@@ -15,7 +15,7 @@ pub const LEAD_DECAY_DIVISOR: u32 = 1_000;
 /// A timestamp that is at most this far in the future may come from another node's wall clock.
 const SKEW_MARGIN: Duration = Duration::from_secs(2);
 /// Rounds between two passes of an [`ExpirySweep`].
-const SWEEP_PAUSE_ROUNDS: u32 = 100;
+const SWEEP_IDLE_ROUNDS: u32 = 100;
 
 /// The current time, for deciding which values have expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,23 +99,19 @@ impl ExpiryClock {
 #[derive(Debug, Default)]
 pub struct ExpirySweep<Position> {
     next: Position,
-    pause_rounds: u32,
+    idle_rounds: u32,
 }
 
 impl<Position: Clone + Default> ExpirySweep<Position> {
     /// The position at which this round starts, or `None` between two passes.
     pub fn start_round(&mut self) -> Option<Position> {
-        self.pause_rounds = self.pause_rounds.saturating_sub(1);
-        (self.pause_rounds == 0).then(|| self.next.clone())
+        self.idle_rounds = self.idle_rounds.saturating_sub(1);
+        (self.idle_rounds == 0).then(|| self.next.clone())
     }
 
     /// Records where the next round starts; `None`: the pass is complete.
     pub fn end_round(&mut self, next: Option<Position>) {
-        self.pause_rounds = if next.is_some() {
-            0
-        } else {
-            SWEEP_PAUSE_ROUNDS
-        };
+        self.idle_rounds = if next.is_some() { 0 } else { SWEEP_IDLE_ROUNDS };
         self.next = next.unwrap_or_default();
     }
 }
