@@ -61,7 +61,7 @@ pub(crate) fn native_services(gateway: &Gateway) -> Services {
         .add_service(admin)
 }
 
-fn auth_layer(gateway: &Gateway) -> AuthMiddleware {
+pub(crate) fn auth_layer(gateway: &Gateway) -> AuthMiddleware {
     AuthMiddleware {
         gateway: gateway.clone(),
         etcd_keyspace: "".into(),

@@ -1,30 +1,34 @@
 //! `/v1/watch`: a watch as server-sent events.
 //!
-//! It calls the gRPC service in process, so that the auth middleware meters the stream and ends it when the
-//! caller loses a permission. Each gRPC message becomes one event, whose ID encodes where to resume.
+//! It calls the gRPC service behind the auth middleware, which meters the stream and ends it when the caller
+//! loses a permission. Each message becomes one event, whose ID encodes where to resume. The gRPC codec is
+//! bypassed, because its buffers would keep the size of the largest message for every watch.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::Pin;
 
-use axum::body::Body;
-use axum::http::HeaderMap;
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::Request;
 use axum::http::header::{ACCEPT, AUTHORIZATION};
+use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
-use quorate_gateway::GatewayError;
 use quorate_gateway::access::Principal;
-use quorate_proto::v1::watch_client::WatchClient;
+use quorate_gateway::request::handler::Handler;
+use quorate_gateway::{GatewayError, WatchService};
+use quorate_proto::v1::watch_server::Watch;
 use quorate_proto::v1::{self, watch_event};
-use quorate_types::limits::MESSAGE_MAX_BYTES;
 use serde_json::{Value, json};
 use tokio::time::timeout_at;
-use tonic::metadata::MetadataMap;
+use tonic::Status;
 
 use super::error::ApiError;
 use super::request::{ApiRequest, encode_token, invalid_token};
 use super::response::{key_json, remove_value};
-use crate::grpc::guarded_services;
+use crate::grpc::auth_layer;
 
 const EVENT_STREAM: &str = "text/event-stream";
 const RESUME_HEADER: &str = "last-event-id";
@@ -93,33 +97,62 @@ async fn open(request: &ApiRequest) -> Result<Response, ApiError> {
             .ok_or_else(|| invalid_token(RESUME_HEADER))?;
         (watch.from_revision, watch.positions) = (resume.from_revision, resume.positions);
     }
-    let mut encoder = EventEncoder::default();
-    encoder.advance(watch.positions.clone());
 
-    let token = Principal::token_header(&request.parts.headers);
-    let headers = HeaderMap::from_iter(token.map(|token| (AUTHORIZATION, token.clone())));
-    let mut call = tonic::Request::new(watch);
-    *call.metadata_mut() = MetadataMap::from_headers(headers);
+    let mut call = Request::new(Body::empty());
+    *call.uri_mut() = Uri::from_static("/quorate.v1.Watch/Watch");
+    if let Some(token) = Principal::token_header(&request.parts.headers) {
+        call.headers_mut().insert(AUTHORIZATION, token.clone());
+    }
     if let Some(caller) = request.parts.extensions.get::<quorate_tls::Caller>() {
         call.extensions_mut().insert(caller.clone());
     }
-    let mut client = WatchClient::new(guarded_services(&request.gateway))
-        .max_decoding_message_size(MESSAGE_MAX_BYTES);
+    let service = WatchService::new(request.gateway.clone());
+    let handler = Handler::new(move |call| Box::pin(start(service.clone(), watch.clone(), call)));
     let deadline = request.context()?.deadline;
-    let mut messages = client.watch(call).await?.into_inner();
+    let response = auth_layer(&request.gateway).wrap(handler).run(call).await;
+    if let Some(refusal) = Status::from_header_map(response.headers()) {
+        return Err(refusal.into());
+    }
     // Once the caller has the response's headers, the watch must miss no write.
-    let first = timeout_at(deadline, messages.message()).await;
-    let first = first.map_err(|_| GatewayError::TimedOut)??;
-
-    let events = stream::iter(first.map(Ok))
-        .chain(messages)
-        .map(move |message| {
-            Ok::<_, Infallible>(match message {
-                Ok(message) => encoder.encode(message),
-                Err(status) => failure_event(&status.into()),
-            })
-        });
+    let first = timeout_at(deadline, next_event(response.into_body())).await;
+    let (first, rest) = first
+        .map_err(|_| GatewayError::TimedOut)??
+        .ok_or(GatewayError::Stopping)?;
+    let events = stream::iter([Ok(first)]).chain(stream::try_unfold(rest, next_event));
+    let events = events.map(|event: Result<Bytes, Status>| {
+        Ok::<_, Infallible>(event.unwrap_or_else(|status| failure_event(&status.into()).into()))
+    });
     Ok(event_stream(Body::from_stream(events)))
+}
+
+/// Starts a watch for a call that the auth middleware has admitted. Each frame of the response is one event.
+async fn start(service: WatchService, watch: v1::WatchRequest, call: Request) -> Response {
+    let mut encoder = EventEncoder::default();
+    encoder.advance(watch.positions.clone());
+    match service
+        .watch(tonic::Request::from_http(call.map(|_| watch)))
+        .await
+    {
+        Ok(messages) => {
+            let events = messages
+                .into_inner()
+                .map_ok(move |message| encoder.encode(message));
+            Response::new(Body::from_stream(events))
+        }
+        Err(status) => status.into_http(),
+    }
+}
+
+/// Returns the next event and the remaining ones. The auth middleware reports its errors in trailers.
+async fn next_event(mut events: Body) -> Result<Option<(Bytes, Body)>, Status> {
+    let Some(frame) = poll_fn(|task| Pin::new(&mut events).poll_frame(task)).await else {
+        return Ok(None);
+    };
+    let frame = frame.map_err(|error| Status::from_error(error.into_inner()))?;
+    match frame.trailers_ref().and_then(Status::from_header_map) {
+        Some(status) => Err(status),
+        None => Ok(frame.into_data().ok().map(|event| (event, events))),
+    }
 }
 
 /// Formats the messages of one watch, and tracks its position in each range.
