@@ -249,23 +249,27 @@ pub fn plan_moves(
     }
 }
 
-/// Moves that improve a range's spread. Applies if the cluster has regions or the keyspace has a
-/// survival goal.
+/// Moves that improve a range's spread. Applies if the cluster has regions or several zones, or the
+/// keyspace has a survival goal.
 fn moves_for_spread(
     view: &CatalogView,
     costs: &Costs,
     is_alive: &impl Fn(NodeId) -> bool,
 ) -> Vec<PlannedMove> {
-    let has_regions = view.has_regions();
+    let has_zones = view
+        .nodes()
+        .windows(2)
+        .any(|pair| pair[0].zone != pair[1].zone);
+    let has_domains = has_zones || view.has_regions();
     let keyspaces = view
         .keyspaces()
         .iter()
-        .filter(|it| has_regions || it.geography.survive.is_some());
+        .filter(|it| has_domains || it.geography.survive.is_some());
     let keyspace_ranges =
         keyspaces.map(|keyspace| Vec::from_iter(keyspace.ranges.iter().map(|range| range.id)));
     let mut loads = Placement::with_costs(view, costs);
     let mut planned = Vec::new();
-    let spreads_meta = has_regions || view.geography(RangeId::META).survive.is_some();
+    let spreads_meta = has_domains || view.geography(RangeId::META).survive.is_some();
     for ranges in spreads_meta
         .then(|| vec![RangeId::META])
         .into_iter()
