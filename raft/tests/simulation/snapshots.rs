@@ -11,8 +11,8 @@ use crate::simulation::world::{RECOVERY_TIMEOUT, Settings, SharedWorld, dir, nod
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(400);
 const VALUE_BYTES: usize = 2_000;
-/// Enough keys for a snapshot of several chunks.
-const KEYS: u64 = 900;
+/// Enough keys for a snapshot of nine chunks. With the end marker, they are [`MESSAGES`] messages.
+const KEYS: u64 = 1_135;
 const INTERRUPTIONS: u64 = 4;
 /// A transfer is interrupted within this time after its first chunk.
 const TRANSFER_MICROSECONDS: u64 = 20_000;
