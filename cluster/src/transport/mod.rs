@@ -86,7 +86,7 @@ pub trait PeerTransport: Send + Sync + Debug {
     fn set_peer(&self, id: NodeId, address: &str);
     /// Sets an address to try whenever a peer cannot be reached at the one of a later
     /// [`PeerTransport::set_peer`].
-    fn set_fallback(&self, _id: NodeId, _address: &str) {}
+    fn set_fallback(&self, id: NodeId, address: &str);
 
     /// Queues a message. Never blocks.
     fn send(&self, to: NodeId, class: Class, envelope: Envelope) -> Result<(), SendError>;

@@ -565,6 +565,8 @@ impl PeerTransport for Link {
         let _ = self.handler.set(handler);
     }
 
+    fn set_fallback(&self, _: NodeId, _: &str) {}
+
     fn set_peer(&self, _id: NodeId, _address: &str) {}
 
     fn send(&self, to: NodeId, class: Class, envelope: Envelope) -> Result<(), SendError> {

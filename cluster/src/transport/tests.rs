@@ -20,6 +20,8 @@ struct Queue(Mutex<VecDeque<Envelope>>);
 impl PeerTransport for Queue {
     fn start(&self, _: Weak<dyn PeerHandler>) {}
 
+    fn set_fallback(&self, _: NodeId, _: &str) {}
+
     fn set_peer(&self, _: NodeId, _: &str) {}
 
     fn send(&self, _: NodeId, _: Class, envelope: Envelope) -> Result<(), SendError> {

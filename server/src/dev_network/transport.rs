@@ -36,6 +36,7 @@ pub(crate) struct DevTransport {
 #[derive(Debug, Default)]
 struct Peer {
     address: Option<String>,
+    fallback: Option<String>,
     fault: LinkFault,
     /// Stays in use after the delay ends, so that no message overtakes another.
     queue: Option<mpsc::Sender<DelayedMessage>>,
@@ -82,6 +83,16 @@ impl DevTransport {
     }
 
     fn dial(&self, id: NodeId, peer: &Peer) {
+        if let Some(fallback) = &peer.fallback {
+            self.inner.set_fallback(
+                id,
+                if peer.fault.blocked {
+                    BLOCKED_ADDRESS
+                } else {
+                    fallback
+                },
+            );
+        }
         if let Some(address) = &peer.address {
             self.inner.set_peer(
                 id,
@@ -130,6 +141,10 @@ impl PeerTransport for DevTransport {
     fn start(&self, handler: Weak<dyn PeerHandler>) {
         self.inner
             .start(self.handler.get_or_init(|| handler).clone());
+    }
+
+    fn set_fallback(&self, id: NodeId, address: &str) {
+        self.peers().entry(id).or_default().fallback = Some(address.to_owned());
     }
 
     fn set_peer(&self, id: NodeId, address: &str) {

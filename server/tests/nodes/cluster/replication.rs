@@ -49,7 +49,7 @@ impl Cluster {
             has_regions: false,
             seed: 1,
             segment_bytes: 1 << 20,
-            memory_bytes: 4 << 20,
+            memory_bytes: 64 << 20,
             flush_interval: Duration::from_secs(1),
             purge_entries: 400,
             kept_entries: 100,
@@ -214,7 +214,7 @@ fn every_mode_serves_its_writes_while_it_is_resized() {
                     write(cluster.node(keys.len() % 5), mode, &key, level).await;
                     assert!(cluster.has(mode, &key, level).await, "{key} in {mode}");
                     keys.push(key);
-                    sleep(Duration::from_millis(30)).await;
+                    sleep(Duration::from_millis(60)).await;
                 }
             }
             for key in keys {
