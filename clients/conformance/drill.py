@@ -128,7 +128,9 @@ class Command:
             reload = "cat out >> versions && ! grep -q ^bad out && touch pid"
             command += ["--prefix=app/", "template", "out", "--mode=0600", "--on-change", reload]
         with (directory / "log").open("a") as log:
-            self.process = subprocess.Popen(command, cwd=directory, env=nodes.environment, stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                command, cwd=directory, env=nodes.environment, stdout=log, stderr=log
+            )
 
     def start(self):
         eventually(lambda: (self._directory, self.is_serving()), (self._directory, True))

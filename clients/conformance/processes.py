@@ -76,7 +76,8 @@ class Cluster:
     def run(self, words, *arguments, keyspace=KEYSPACE, certs=None, check=True):
         """Runs a command of the CLI, by default as root."""
         options = ["--endpoints", ",".join(self.endpoints), "--certs-dir", certs or self.root_certs]
-        options += ["--keyspace", keyspace, "--timeout", f"{REQUEST_TIMEOUT_MS}ms"]
+        options += ["--keyspace", keyspace] if keyspace else []
+        options += ["--timeout", f"{REQUEST_TIMEOUT_MS}ms"]
         command = [self.program, *words.split(), *arguments, *options]
         done = subprocess.run(
             command, env=self.environment, capture_output=True, text=True, timeout=2 * DEADLINE_SECONDS

@@ -77,20 +77,20 @@ def rotate_key(nodes, fleet, old):
 
 
 def rotate_token(nodes):
-    old = json.loads(nodes.run("token list --output json").stdout)["id"]
+    old = json.loads(nodes.run("token list --output json").stdout)["tokens"][0]["id"]
     write_private(nodes.token_file, nodes.run("token create app").stdout)
     nodes.run(f"token revoke {old} --yes")
 
 
 def lose_and_restore(nodes, fleet):
     backup = nodes.home / "backup"
-    nodes.run("backup create", backup)
+    nodes.run("backup create", backup, keyspace=None)
     nodes.run("backup verify", backup, "--secret-keys", nodes.home / "1.keys")
     nodes.stop()
     fleet.await_replacements(ALL_KINDS)
     nodes.start()
     fleet.await_replacements(ALL_KINDS)
-    nodes.run("backup restore", backup)
+    nodes.run("backup restore", backup, keyspace=None)
     nodes.run("auth enable")
 
 
