@@ -35,6 +35,8 @@ pub struct NodeClock {
     /// Cached from the last [`ClockEstimate`].
     correction: AtomicI64,
     cautious: AtomicI64,
+    /// `base` plus `cautious`. It shows whether a clock reading and `cautious` are from the same side of a jump.
+    cautious_base: AtomicI64,
     disagreement: AtomicU64,
     has_estimate: AtomicBool,
     has_peers: AtomicBool,
@@ -58,6 +60,7 @@ impl NodeClock {
             peers: Mutex::default(),
             correction: AtomicI64::new(0),
             cautious: AtomicI64::new(0),
+            cautious_base: AtomicI64::new(base),
             disagreement: AtomicU64::new(0),
             has_estimate: AtomicBool::new(false),
             has_peers: AtomicBool::new(true),
@@ -69,16 +72,11 @@ impl NodeClock {
 
     /// This node's uncorrected time, which other nodes compare with theirs.
     pub fn local_now(&self) -> Timestamp {
-        self.read_checked().0
-    }
-
-    /// The uncorrected time, and the microseconds since `origin`. Compensates a jump first.
-    fn read_checked(&self) -> (Timestamp, u64) {
         let (now, base) = self.read_clock();
         if exceeds_max_offset(base - self.base.load(Ordering::Relaxed)) {
-            self.handle_jump(base);
+            return self.read_and_handle_jump(&mut self.peers.lock()).0;
         }
-        (now, now.0.wrapping_sub(base.cast_unsigned()))
+        now
     }
 
     /// The revision time: the time that most nodes agree on, unless revisions are ahead of it.
@@ -106,8 +104,15 @@ impl NodeClock {
     }
 
     fn wall_and_revision_time(&self) -> (Timestamp, Timestamp) {
-        let (local_now, elapsed_micros) = self.read_checked();
-        let correction = self.cautious.load(Ordering::Relaxed);
+        let (mut local_now, mut base) = self.read_clock();
+        let mut correction = self.cautious.load(Ordering::Relaxed);
+        let expected = self.cautious_base.load(Ordering::Relaxed);
+        if exceeds_max_offset(base.saturating_add(correction).saturating_sub(expected)) {
+            let mut peers = self.peers.lock();
+            (local_now, base) = self.read_and_handle_jump(&mut peers);
+            correction = peers.clock_estimate().cautious_correction();
+        }
+        let elapsed_micros = local_now.0.wrapping_sub(base.cast_unsigned());
         let wall = Timestamp(local_now.0.saturating_add_signed(correction));
         // A read may close a revision that is this far ahead, and must not advance the time by doing so.
         let floor = self
@@ -149,10 +154,10 @@ impl NodeClock {
 
     /// Whether any peer's clock is known.
     pub fn has_estimate(&self) -> bool {
-        self.has_estimate.load(Ordering::Relaxed)
+        self.has_estimate.load(Ordering::Acquire)
     }
 
-    /// Whether this clock was compared with a peer's, if there is any peer.
+    /// Whether this clock was compared with a peer's, if there is any peer. It applies only to later readings.
     fn is_compared(&self) -> bool {
         self.has_estimate() || !self.has_peers.load(Ordering::Relaxed)
     }
@@ -179,13 +184,13 @@ impl NodeClock {
     /// A time that at least half of the nodes have reached, for actions that must not happen early.
     /// `None` if the node has peers but knows none of their clocks yet.
     pub fn conservative_now(&self) -> Option<ExpiryClock> {
-        let clock = self.expiry_clock();
+        let clock = self.is_compared().then(|| self.expiry_clock())?;
         let estimate = self.peers.lock().clock_estimate();
         let shift = estimate
             .conservative
             .saturating_sub(estimate.cautious_correction());
         let now = Timestamp(clock.now.0.saturating_add_signed(shift.min(0)));
-        self.is_compared().then_some(ExpiryClock { now, ..clock })
+        Some(ExpiryClock { now, ..clock })
     }
 
     /// A timestamp greater than all earlier ones of this node, except those issued while its clock
@@ -202,8 +207,9 @@ impl NodeClock {
     /// Like [`NodeClock::tick`], for a value that no log orders. Its timestamp counts as a revision, so that
     /// it expires on time and later values are newer, even if the clock is set back.
     pub fn tick_for_value(&self) -> Timestamp {
+        let is_compared = self.is_compared();
         let timestamp = self.tick();
-        if self.is_compared() {
+        if is_compared {
             self.observe_revision(timestamp);
         }
         timestamp
@@ -212,14 +218,15 @@ impl NodeClock {
     /// Records the clock in a peer's heartbeat. The peer read it no earlier than `not_before`, if the
     /// heartbeat completed a round trip.
     pub fn record_heartbeat(&self, peer: NodeId, clock: Timestamp, not_before: Option<Instant>) {
+        let mut peers = self.peers.lock();
         // In this order, a pause between the two readings only widens the interval.
-        let difference = clock.0.wrapping_sub(self.local_now().0).cast_signed();
+        let (local_now, _) = self.read_and_handle_jump(&mut peers);
+        let difference = clock.0.wrapping_sub(local_now.0).cast_signed();
         let sample = Sample {
             difference,
             round_trip: not_before.map(|at| at.elapsed()),
             received: self.origin.elapsed(),
         };
-        let mut peers = self.peers.lock();
         peers.record(peer, sample);
         self.cache_estimate(&peers);
     }
@@ -227,9 +234,9 @@ impl NodeClock {
     /// Call frequently. Tracks gradual adjustments of the local clock, forgets former peers, and
     /// returns the current verdict on this clock.
     pub fn refresh(&self, peers: &[NodeId]) -> ClockEstimate {
-        self.local_now();
         let mut peer_clocks = self.peers.lock();
-        self.base.store(self.read_clock().1, Ordering::Relaxed);
+        let (_, base) = self.read_and_handle_jump(&mut peer_clocks);
+        self.base.store(base, Ordering::Relaxed);
         self.has_peers.store(!peers.is_empty(), Ordering::Relaxed);
         peer_clocks.refresh(peers, self.origin.elapsed());
         self.cache_estimate(&peer_clocks)
@@ -279,28 +286,32 @@ impl NodeClock {
         (now, now.0.wrapping_sub(self.elapsed_micros()).cast_signed())
     }
 
-    /// Compensates a clock jump, using the peers' earlier offsets until new heartbeats arrive.
-    fn handle_jump(&self, base: i64) {
-        let mut peers = self.peers.lock();
-        let jump_micros = base - self.base.swap(base, Ordering::Relaxed);
+    /// Like `read_clock`. Compensates a jump, using the peers' earlier offsets until new heartbeats arrive.
+    fn read_and_handle_jump(&self, peers: &mut PeerClocks) -> (Timestamp, i64) {
+        let (now, base) = self.read_clock();
+        let jump_micros = base - self.base.load(Ordering::Relaxed);
         if exceeds_max_offset(jump_micros) {
             tracing::warn!(by_ms = jump_micros / 1_000, "this node's clock has jumped");
             peers.on_local_jump(jump_micros, self.origin.elapsed());
-            self.cache_estimate(&peers);
+            self.base.store(base, Ordering::Relaxed);
+            self.cache_estimate(peers);
         }
+        (now, base)
     }
 
     fn cache_estimate(&self, peers: &PeerClocks) -> ClockEstimate {
         let estimate = peers.clock_estimate();
         self.correction
             .store(estimate.correction, Ordering::Relaxed);
-        self.cautious
-            .store(estimate.cautious_correction(), Ordering::Relaxed);
+        let cautious = estimate.cautious_correction();
+        let cautious_base = self.base.load(Ordering::Relaxed).saturating_add(cautious);
+        self.cautious.store(cautious, Ordering::Relaxed);
+        self.cautious_base.store(cautious_base, Ordering::Relaxed);
         self.disagreement
             .store(estimate.disagreement.unsigned_abs(), Ordering::Relaxed);
         self.max_offset.store(peers.max_offset(), Ordering::Relaxed);
         self.has_estimate
-            .store(peers.has_samples(), Ordering::Relaxed);
+            .store(peers.has_samples(), Ordering::Release);
         estimate
     }
 }
@@ -308,4 +319,32 @@ impl NodeClock {
 /// The revision time that passes in `micros` while revisions have a lead.
 fn decayed(micros: u64) -> u64 {
     micros - micros / u64::from(LEAD_DECAY_DIVISOR)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::environment::{OffsetClock, SystemClock};
+
+    #[test]
+    fn no_thread_sees_a_jump_before_its_compensation() {
+        const DAY_MICROSECONDS: i64 = 86_400_000_000;
+        let local = OffsetClock::default();
+        let offset = local.offset_micros();
+        let clock = NodeClock::new(Arc::new(local));
+        for peer in [NodeId(2), NodeId(3)] {
+            clock.record_heartbeat(peer, SystemClock.now(), Some(Instant::now()));
+        }
+        let latest = SystemClock.now().saturating_add(Duration::from_secs(3_600));
+        std::thread::scope(|scope| {
+            for _ in 0..2 {
+                scope.spawn(|| {
+                    for round in 0..20_000_i64 {
+                        offset.store(round % 2 * DAY_MICROSECONDS, Ordering::Relaxed);
+                        assert!(clock.now() < latest);
+                    }
+                });
+            }
+        });
+    }
 }
