@@ -36,10 +36,12 @@ async fn defragment_shrinks_files_that_can_then_be_inspected_and_salvaged() {
     let [size, in_use] = defragment();
     assert!(9 * MIB < in_use && in_use <= size, "{in_use} of {size}");
 
-    let deleted = call(
+    call(
         "kv/deleterange",
-        json!({"key": "a000", "range_end": "a039"}),
+        json!({"key": "a000", "range_end": "a038"}),
     );
+    // A compaction keeps the values that its own revision deleted.
+    let deleted = call("kv/deleterange", json!({"key": "a038"}));
     call(
         "kv/compaction",
         json!({"revision": deleted["header"]["revision"]}),
