@@ -68,7 +68,7 @@ backup.")]
     },
     /// Read backups in full and compare them with digests taken at the source; needs no cluster
     #[command(
-        after_help = "Example:\n  quorate backup verify /backups\n\nIf a file is corrupt, a keyspace differs from its source, or --secret-keys lacks a key, reports it and exits with code 7."
+        after_help = "Example:\n  quorate backup verify /backups\n\nIf a file is corrupt, a keyspace differs from its source, or --secret-keys lacks a key, reports\nit and exits with code 7."
     )]
     Verify {
         #[command(flatten)]
