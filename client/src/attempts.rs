@@ -438,7 +438,11 @@ impl PendingRequest<'_> {
 fn is_timeout(failure: &Failure) -> bool {
     match failure {
         Failure::Lost { timed_out, .. } => *timed_out,
-        Failure::Refused(error) => error.reason == Some(Reason::TimedOut),
+        // An eventual request that runs out of time reports the replicas that it lacks.
+        Failure::Refused(error) => matches!(
+            error.reason,
+            Some(Reason::TimedOut | Reason::HoldersMissing)
+        ),
         Failure::NotSent { .. } => false,
     }
 }

@@ -131,7 +131,8 @@ func (r *retryState) failed(last *failure) (time.Duration, error) {
 	if shouldRetry && (last.rejection == nil || isNodeFault(last.rejection)) {
 		endpoints.markFailed(r.index)
 	}
-	if last.isTimeout {
+	// An eventual request that runs out of time reports the replicas that it lacks.
+	if last.isTimeout || last.rejection != nil && last.rejection.Reason == "HOLDERS_MISSING" {
 		r.timeouts++
 	}
 	if r.best == nil || last.priority() >= r.best.priority() {

@@ -97,14 +97,14 @@ async fn commands_partition_delay_and_heal() {
     })
     .await;
 
-    dev.expect(0, "dev delay 100ms 1").await;
+    dev.expect(0, "dev delay 400ms 1").await;
     let begin = Instant::now();
     let write = "put slow x --level=eventual:all,strict";
     wait_until("a delayed write", READY_TIMEOUT, async || {
         dev.run(1, write).await.code == 0
     })
     .await;
-    assert!(begin.elapsed() >= Duration::from_millis(200));
+    assert!(begin.elapsed() >= Duration::from_millis(800));
     dev.expect(0, "dev heal").await;
     dev.stop().await;
     dev.expect(1, "dev heal").await;

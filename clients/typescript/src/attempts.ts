@@ -137,7 +137,8 @@ export class RetryState {
     if (delay !== undefined && (rejection === undefined || NODE_FAULTS.has(rejection.reason))) {
       endpoints.markFailed(this.#index);
     }
-    if (failure.isTimeout) this.#timeouts++;
+    // An eventual request that runs out of time reports the replicas that it lacks.
+    if (failure.isTimeout || rejection?.reason === "HOLDERS_MISSING") this.#timeouts++;
     this.#bestFailure = moreInformative(this.#bestFailure, failure);
     if (!hasUntried) {
       this.#visited.clear();

@@ -141,7 +141,8 @@ class RetryState:
             self._maybe_applied = self._maybe_applied or failure.effect != Effect.NONE
         if delay is not None and (rejection is None or rejection.reason in _NODE_FAULTS):
             endpoints.mark_failed(self._index)
-        self._timeouts += failure.is_timeout
+        # An eventual request that runs out of time reports the replicas that it lacks.
+        self._timeouts += failure.is_timeout or (rejection is not None and rejection.reason == "HOLDERS_MISSING")
         if self._best_failure is None or failure.priority >= self._best_failure.priority:
             self._best_failure = failure
         if not has_untried:
