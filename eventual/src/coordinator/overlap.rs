@@ -206,15 +206,17 @@ impl WriteRequest {
     }
 
     /// Whether the write must read its key before it is planned. Even with a context, an update can replace only
-    /// the parts that its coordinator knows.
-    ///
-    /// `is_in_transition`: the primaries are changing, and the coordinator is not a filled one.
-    pub(super) fn must_collect(&self, rungs: &[FeasibleRung], is_in_transition: bool) -> bool {
+    /// the parts that its coordinator knows. A coordinator that is becoming a primary, or has just ceased to be one,
+    /// may lack a write at `all`.
+    pub(super) fn must_collect(&self, rungs: &[FeasibleRung], is_changing_role: bool) -> bool {
         let is_whole_key = matches!(self.update, Update::Put(_) | Update::Delete);
         let is_ladder = !self.strong.is_empty();
         self.is_from_client()
             && (self.seen.is_none() || !is_whole_key)
-            && (is_ladder || is_in_transition || rungs.iter().any(|rung| rung.required > 1))
+            && (is_ladder
+                || rungs
+                    .iter()
+                    .any(|rung| rung.required > 1 || is_changing_role && !rung.copies.is_local()))
     }
 }
 

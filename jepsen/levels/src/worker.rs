@@ -158,8 +158,8 @@ fn failure(error: &ClientError, call: &Call, elapsed: Duration) -> Failure {
     let is_transient = match reason {
         // A watch starts up to half the history in the past.
         Some(Reason::RevisionCollected) => elapsed > HISTORY / 2,
-// A node that has restarted since the request was sent cannot rule out a duplicate.
-Some(Reason::BelowWindow) => call.operation == "increment",
+        // A node that has restarted since the request was sent cannot rule out a duplicate.
+        Some(Reason::BelowWindow) => call.operation == "increment",
         Some(
             Reason::NotCaughtUp
             | Reason::StalenessExceeded

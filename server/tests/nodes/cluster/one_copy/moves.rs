@@ -32,3 +32,25 @@ fn a_read_at_all_waits_for_the_new_primary() {
         });
     }
 }
+
+#[test]
+fn a_write_at_one_at_the_new_primary_replaces_a_write_at_all() {
+    with_cluster(42, |world| async move {
+        let keyspace = Keyspace::create(&world, "eventual", "siblings").await;
+        let [leaving, writer] = keyspace.followers;
+        let (range, _, free) = holders(&world, &keyspace.name);
+        let writes = async {
+            for _ in 0..30 {
+                keyspace
+                    .write(writer, "k", put("old"), "eventual:all")
+                    .await;
+                sleep(Duration::from_millis(100)).await;
+                keyspace
+                    .write(keyspace.stand_in, "k", put("new"), "eventual:one")
+                    .await;
+                assert_eq!(keyspace.read(writer, "k", "eventual:all").await, ["new"]);
+            }
+        };
+        futures::join!(move_replica(&world, range, node_id(leaving), free), writes);
+    });
+}
