@@ -55,6 +55,13 @@ async def open_watch(address: str, opening: asyncio.Semaphore) -> Watch:
     return reader, writer
 
 
+async def receive(reader: asyncio.StreamReader, value: str) -> None:
+    """Reads the events of a watch up to the one with this value."""
+    while value.encode() not in (event := await reader.readuntil(b"\n\n")):
+        if b"event: failure" in event:
+            raise BenchmarkError(f"a watch has ended: {event!r}")
+
+
 async def hold_watches(cluster: Cluster, total: int) -> None:
     """Opens the watches, leaves them idle, and then sends each of them some changes."""
     node, opening, began = cluster.nodes[0], asyncio.Semaphore(OPENING_MAX), time.monotonic()
@@ -67,7 +74,7 @@ async def hold_watches(cluster: Cluster, total: int) -> None:
     for change in range(CHANGES):
         value = f"change-{change}"
         cluster.run("put", "app/key", value)
-        received = asyncio.gather(*(reader.readuntil(value.encode()) for reader, _ in watches))
+        received = asyncio.gather(*(receive(reader, value) for reader, _ in watches))
         await asyncio.wait_for(received, EVENT_TIMEOUT_SECONDS)
     print(f"a change reaches all watches in {(time.monotonic() - began) / CHANGES:.2f} s", flush=True)
     for _, writer in watches:
