@@ -1,7 +1,6 @@
 //! `etcdserverpb.Maintenance`: status, alarms, hashes, snapshots and leader transfer.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use prost::Message;
 use quorate_gateway::access::Principal;
@@ -13,10 +12,8 @@ use quorate_proto::etcd::etcdserverpb::{
     StatusResponse,
 };
 use quorate_proto::internal::EtcdLook;
-use quorate_proto::internal::command::Operation;
 use quorate_types::NodeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::pages::Pages;
@@ -29,8 +26,6 @@ use crate::admission::admit_etcd;
 /// The etcd version whose API is implemented.
 pub(super) const ETCD_VERSION: &str = "3.6.0";
 pub(super) const STORAGE_VERSION: &str = "3.6.0";
-/// How long Defragment waits for a majority. The rest of its work is local.
-const COLLECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of snapshots and hashes in progress on a node. A snapshot takes a thread and twice
 /// the keyspace's size on disk until its client has read it.
 const FULL_READS_MAX: usize = 8;
@@ -132,8 +127,6 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<DefragmentResponse>, Status> {
         let deadline = deadline_of(request.metadata())?;
         let (reply, _) = self.0.query_state(EtcdLook::default(), deadline).await?;
-        // Best effort: a node without a majority must still return its free space.
-        let _ = collect_last_revision(&self.0).await;
         let defragmented = self.0.gateway.node().defragment().await;
         defragmented.map_err(|error| {
             Status::unavailable(format!("etcdserver: failed to defragment: {error}"))
@@ -222,23 +215,4 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<DowngradeResponse>, Status> {
         Err(unsupported("Downgrade"))
     }
-}
-
-/// Frees the values that the current revision has superseded, if the store is compacted at that revision. Compaction
-/// keeps them for watches until a later one, and a full disk may allow no later revision.
-async fn collect_last_revision(store: &EtcdStore) -> Result<(), Status> {
-    let deadline = Instant::now() + COLLECT_TIMEOUT;
-    let latest = || EtcdLook {
-        linearizable: true,
-        ..EtcdLook::default()
-    };
-    let (reply, state) = store.query_state(latest(), deadline).await?;
-    if state.compacted == reply.revision {
-        store
-            .propose(Operation::CollectBelow(state.moment), deadline)
-            .await?;
-        // Waits until the local replica has applied it.
-        store.query_state(latest(), deadline).await?;
-    }
-    Ok(())
 }

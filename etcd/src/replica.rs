@@ -191,7 +191,6 @@ async fn propose(
     command: Command,
     deadline: Instant,
 ) -> Result<(i64, Answer), Unserved> {
-    let collects = matches!(command.operation, Some(Operation::CollectBelow(_)));
     let proposed = group.propose(command, deadline).await?;
     let current = || group.etcd(Revisions::current);
     Ok(match proposed.applied.outcome {
@@ -205,7 +204,6 @@ async fn propose(
         }
         ApplyOutcome::Compared { succeeded, .. } => (current(), Answer::Held(succeeded)),
         ApplyOutcome::Written { .. } => (current(), Answer::Held(true)),
-        ApplyOutcome::Nothing if collects => (current(), Answer::Held(true)),
         ApplyOutcome::Refused(ApplyRefusal::TooManyLeases) => {
             let status = Status::resource_exhausted("etcdserver: too many leases");
             return Err(status.into());

@@ -544,12 +544,7 @@ impl Watcher {
             Some(Reason::RevisionCollected) => {
                 let state = self.store.query_state(EtcdLook::default(), deadline).await;
                 Some(state.map(|(reply, state)| WatchResponse {
-                    // Defragment can remove the events of the compacted revision itself. A client that
-                    // resumes at the reported revision must not fail again.
-                    compact_revision: state.compacted
-                        + i64::from(
-                            self.start_revision > 0 && self.start_revision == state.compacted,
-                        ),
+                    compact_revision: state.compacted,
                     ..canceled(0, reply.term)
                 }))
             }
