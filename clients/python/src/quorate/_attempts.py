@@ -142,7 +142,9 @@ class RetryState:
         if delay is not None and (rejection is None or rejection.reason in _NODE_FAULTS):
             endpoints.mark_failed(self._index)
         # An eventual request that runs out of time reports the replicas that it lacks.
-        self._timeouts += failure.is_timeout or (rejection is not None and rejection.reason == "HOLDERS_MISSING")
+        self._timeouts += failure.is_timeout or (
+            rejection is not None and rejection.reason == "HOLDERS_MISSING"
+        )
         if self._best_failure is None or failure.priority >= self._best_failure.priority:
             self._best_failure = failure
         if not has_untried:
