@@ -285,8 +285,9 @@ impl Plan {
             &workloads,
             generated.len(),
         ));
-        generated.extend(crate::replication::plan(seed, options.family, &generated));
         generated.extend(disk_faults::plan(seed, options.family, generated.len()));
+        // Last, because it keeps three replicas if any other fault destroys a copy.
+        generated.extend(crate::replication::plan(seed, options.family, &generated));
         let faults = match &options.only {
             Some(only) => chosen(&generated, only),
             None => {
