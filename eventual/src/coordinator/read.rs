@@ -185,6 +185,11 @@ impl EventualNode {
 }
 
 impl Inner {
+    /// A key's state on this stand-in. A ladder's write stays invisible while the log decides it.
+    fn read_hints(&self, replica: &Replica, key: &[u8]) -> Result<Option<KeyState>, EventualError> {
+        replica.fetch_selected_hints(key, |dots| self.held_hints.retain_released(dots))
+    }
+
     /// Reads a key on a peer.
     async fn fetch(
         &self,
@@ -223,7 +228,7 @@ impl Inner {
             let (state, missing) = replica.fetch_with_missing(key, &wanted)?;
             (Some(state), missing)
         } else {
-            let state = replica.fetch_hinted(key)?;
+            let state = self.read_hints(replica, key)?;
             let missing = missing_from_hints(state.as_ref(), &wanted);
             (state, missing)
         };
@@ -394,7 +399,7 @@ impl ReadOperation {
             }
             return Ok(());
         }
-        let state = self.replica.fetch_hinted(&self.key)?;
+        let state = self.inner.read_hints(&self.replica, &self.key)?;
         // A primary knows more, but this node's hints may still add something.
         if alone || state.is_some() {
             let missing = missing_from_hints(state.as_ref(), &self.wanted);

@@ -92,13 +92,29 @@ impl Replica {
         self.join_hints(&self.state.lock(), key)
     }
 
+    /// Like [`Replica::fetch_hinted`], for only the hints whose dots `select` leaves in its list.
+    pub(crate) fn fetch_selected_hints(
+        &self,
+        key: &[u8],
+        select: impl FnOnce(&mut Vec<Dot>),
+    ) -> Result<Option<KeyState>, EventualError> {
+        let state = self.state.lock();
+        let mut dots = state.hints.by_key(key);
+        select(&mut dots);
+        self.join_hints_of(dots)
+    }
+
     pub(super) fn join_hints(
         &self,
         state: &State,
         key: &[u8],
     ) -> Result<Option<KeyState>, EventualError> {
+        self.join_hints_of(state.hints.by_key(key))
+    }
+
+    fn join_hints_of(&self, dots: Vec<Dot>) -> Result<Option<KeyState>, EventualError> {
         let mut deltas = Vec::new();
-        for dot in state.hints.by_key(key) {
+        for dot in dots {
             let delta = self.hint(dot)?.map(|hint| Delta::decode(&hint.delta));
             deltas.extend(delta.transpose()?);
         }
