@@ -187,3 +187,21 @@ fn a_quorum_rung_waits_for_a_log_that_was_too_slow_for_the_first_rung() {
         );
     });
 }
+
+#[test]
+fn a_stand_in_does_not_show_a_write_that_the_log_is_deciding() {
+    with_cluster(19, |world| async move {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        keyspace.delay_to(keyspace.leader, 60);
+        let ladder = "linearizable@2000 > eventual:one";
+        let write = keyspace.write(keyspace.stand_in, "k", put("v"), ladder);
+        let reads = (0..60).map(async |turn| {
+            sleep(Duration::from_millis(turn * 10)).await;
+            let shown = keyspace.read(keyspace.stand_in, "k", "eventual:one").await;
+            let committed = keyspace.read(keyspace.leader, "k", "stale").await;
+            assert!(shown.len() <= committed.len(), "turn {turn}");
+        });
+        let (written, _) = tokio::join!(write, futures::future::join_all(reads));
+        assert!(written.is_linearizable(), "{written:?}");
+    });
+}
