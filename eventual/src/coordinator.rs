@@ -68,8 +68,10 @@ pub struct WriteRung {
 pub struct SessionDots {
     /// The dots, including those of the log. Empty if the session has seen nothing, or there is no session.
     pub dots: Dots,
-    /// `dots` is not exact: it specifies what a replica must have, not what the write may replace.
-    pub is_coarse: bool,
+    /// Those of `dots` that the write replaces even if its coordinator lacks them.
+    pub replaced: Dots,
+    /// Those of `dots` that the session may or may not have seen for this key. The write reads replicas that have them.
+    pub awaited: SessionRequirement,
 }
 
 /// A client's write.
@@ -83,7 +85,7 @@ pub struct WriteRequest {
     pub update: Update,
     /// The client's causal context; `None` if it sent none.
     pub seen: Option<Dots>,
-    /// The writes that its session has seen. They are replaced too if the client sent no context.
+    /// The writes that its session has seen. They apply only if the client sent no context.
     pub session: SessionDots,
     /// Without a context, values written after this time are not replaced; see `late_writes`.
     pub sent_at: Option<Timestamp>,
@@ -123,14 +125,17 @@ impl WriteRequest {
         })
     }
 
+    /// The deadline of the last rung.
+    fn last_deadline(&self) -> Instant {
+        let eventual = self.rungs.last().map(|rung| rung.deadline);
+        eventual
+            .or(self.strong.last().copied())
+            .unwrap_or_else(Instant::now)
+    }
+
     /// Waits for the local disk, which may be stalled, until the last rung's deadline.
     async fn await_disk<T>(&self, disk: impl Future<Output = T>) -> Result<T, EventualError> {
-        let last = self
-            .rungs
-            .last()
-            .map(|rung| rung.deadline)
-            .or(self.strong.last().copied());
-        let done = tokio::time::timeout_at(last.unwrap_or_else(Instant::now), disk).await;
+        let done = tokio::time::timeout_at(self.last_deadline(), disk).await;
         done.map_err(|_| EventualError::TooFewAcks {
             required: 1,
             stored: 0,
@@ -173,6 +178,8 @@ pub struct WriteResult {
     pub is_tentative: bool,
     /// Why the write may not behave as on one copy.
     pub fallback: Option<Fallback>,
+    /// The session's writes that it did not wait for; see [`SessionRequirement::best_effort_after`].
+    pub session_missing: Dots,
     /// Why each earlier rung failed.
     pub failed: Vec<&'static str>,
     /// The write's dot; the first one if it has several deltas.
@@ -210,7 +217,7 @@ impl EventualNode {
         if placement.is_ending() && placement.has_log {
             Box::pin(inner.await_drained(&replica, &placement, request.first_deadline())).await;
         }
-        let mut known = self.fetch_session_state(request, &placement).await?;
+        let (mut known, session_missing) = self.fetch_session_state(request).await?;
         if !inner.log.is_ready() {
             request.await_disk(inner.log.ready()).await?;
         }
@@ -315,6 +322,7 @@ impl EventualNode {
             committed: strong.met_rung.map(|(_, revision)| revision),
             is_tentative: placement.has_log && !met.is_committed,
             fallback: met.fallback,
+            session_missing,
             failed,
             dot: applied.record.dot,
             dots: applied.dots,
@@ -325,42 +333,55 @@ impl EventualNode {
         })
     }
 
-    /// Fetches the key's state from replicas that have the session's writes. This is needed if the session's
-    /// dots are coarse, and for typed keys, because a coordinator can replace only the parts that it knows.
+    /// Fetches the key's state from replicas that have the session's awaited writes. Also returns the writes that
+    /// no replica had in time.
     async fn fetch_session_state(
         &self,
         request: &WriteRequest,
-        placement: &RangePlacement,
-    ) -> Result<KeyState, EventualError> {
-        let is_untyped = !placement.policy.is_typed();
-        let session = &request.session;
-        let is_exact = is_untyped && !session.is_coarse;
-        let can_skip = is_exact && request.update != Update::Delete;
-        if can_skip || session.dots.is_empty() || request.seen.is_some() {
-            return Ok(KeyState::default());
+    ) -> Result<(KeyState, Dots), EventualError> {
+        let SessionDots {
+            replaced, awaited, ..
+        } = &request.session;
+        let needs_lookup = request.update == Update::Delete && !replaced.is_empty();
+        let (mut state, mut missing) = (KeyState::default(), Dots::new());
+        if request.seen.is_some() {
+            return Ok((state, missing));
         }
-        let mut read = ReadRequest {
-            range: request.range,
-            key: request.key.clone(),
-            copies: Copies::One,
-            strict: false,
-            wanted: SessionRequirement {
-                dots: session.dots.clone(),
-                best_effort_after: None,
-            },
-            deadline: request.first_deadline(),
+        // Boxed, to keep the future of every other write small.
+        let read = |wanted, deadline| {
+            Box::pin(self.read(ReadRequest {
+                range: request.range,
+                key: request.key.clone(),
+                copies: Copies::One,
+                strict: false,
+                wanted,
+                deadline,
+            }))
         };
-        if !is_exact {
-            // Boxed, to keep the future of every other write small.
-            return Ok(Box::pin(self.read(read)).await?.state);
+        if !awaited.dots.is_empty() {
+            (state, missing) = match read(awaited.clone(), request.last_deadline()).await {
+                Ok(found) => (found.state, found.missing),
+                Err(EventualError::AbsenceUnknown { .. })
+                    if awaited.best_effort_after.is_some() =>
+                {
+                    (state, awaited.dots.clone())
+                }
+                Err(error) => return Err(error),
+            };
         }
-        // The delete works without the values. It needs them only to report that the key existed.
-        let now = Instant::now();
-        let remaining = read.deadline.saturating_duration_since(now);
-        read.deadline = now + DELETE_LOOKUP_TIMEOUT.min(remaining / 4);
-        read.wanted.best_effort_after = Some(read.deadline);
-        let found = Box::pin(self.read(read)).await;
-        Ok(found.map(|found| found.state).unwrap_or_default())
+        // A delete works without the values. It needs them only to report that the key existed.
+        if needs_lookup {
+            let now = Instant::now();
+            let deadline = now + DELETE_LOOKUP_TIMEOUT.min((request.first_deadline() - now) / 4);
+            let wanted = SessionRequirement {
+                dots: replaced.clone(),
+                best_effort_after: Some(deadline),
+            };
+            if let Ok(found) = read(wanted, deadline).await {
+                state.join(&found.state);
+            }
+        }
+        Ok((state, missing))
     }
 }
 

@@ -142,7 +142,7 @@ impl LocalWriter<'_> {
                 .rungs
                 .iter()
                 .any(|rung| placement.overlaps_log(rung.copies));
-        let committed = if request.sent_at.is_some() && request.session.is_coarse {
+        let committed = if request.sent_at.is_some() && !request.session.awaited.dots.is_empty() {
             self.committed_key()?
         } else {
             KeyState::default()
@@ -424,21 +424,14 @@ fn planned(
     source: WriteSource<'_>,
 ) -> Result<Vec<PlannedDelta>, EventualError> {
     let limits = Limits::default();
-    let session;
-    // For a coarse session, `current_state` already includes the writes that it has seen.
-    let state_covers_session = request.session.dots.is_empty() || request.session.is_coarse;
+    let mut session;
+    let replaced = &request.session.replaced;
     let seen = match &request.seen {
-        None if state_covers_session && later.is_empty() => WriteContext::Coordinator,
-        // As if the coordinator had caught up with the session.
+        None if replaced.is_empty() && later.is_empty() => WriteContext::Coordinator,
         None => {
-            session = {
-                let mut seen = context_without(current_state, later);
-                if !state_covers_session {
-                    Context::refuse_unwritten(&request.session.dots, actor, last)?;
-                    seen.union(&request.session.dots);
-                }
-                seen
-            };
+            Context::refuse_unwritten(replaced, actor, last)?;
+            session = context_without(current_state, later);
+            session.union(replaced);
             WriteContext::Client(&session)
         }
         Some(seen) => {

@@ -277,7 +277,7 @@ fn a_forwarded_delete_removes_the_value_of_its_session_despite_clock_skew() {
         let put = request(Update::Put(Bytes::from_static(b"value")));
         let mut delete = request(Update::Delete);
         delete.session.dots = node.write(&put).await.unwrap().dots;
-        delete.session.is_coarse = true;
+        delete.session.awaited.dots = delete.session.dots.clone();
         delete.sent_at = Some(put.timestamp.saturating_sub(Duration::from_millis(100)));
         assert_eq!(node.write(&delete).await.unwrap().state.live().len(), 0);
     });

@@ -15,8 +15,7 @@ use quorate_raft::Group;
 use quorate_raft::machine::live_values;
 use quorate_storage::engine::Version;
 use quorate_types::causal::{
-    Actor, Binding, Context as Seen, ContextSource, Dot, Dots, Intervals, KeyState, Value,
-    part_expiries,
+    Binding, Context as Seen, ContextSource, Dot, Dots, KeyState, Value, part_expiries,
 };
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{ExpiryClock, Mode, RangeId};
@@ -167,8 +166,7 @@ impl Gateway {
     }
 
     /// The dots that the client of a strong write has seen, encoded for the log entry. They come from its
-    /// causal context, or else from its session. If the session is widened, sets `write.reads_state`
-    /// instead, so that the write waits for the session's writes and replaces them as committed values.
+    /// causal context, or else from its session. Sets `write.reads_state` if the write must wait for the session's writes.
     pub(crate) fn encode_seen_dots(
         &self,
         keyspace: &KeyspaceView,
@@ -178,17 +176,16 @@ impl Gateway {
     ) -> Result<Bytes, GatewayError> {
         let is_mixed = keyspace.options.mode == Mode::Mixed;
         let Some(sealed) = sealed else {
-            let wanted = write.session.proven(write.range.id);
-            write.reads_state |= write.session.is_widened(write.range.id);
-            let mut seen = if wanted.is_widened {
-                Dots::new()
-            } else {
-                wanted.dots
+            let range = write.range.id;
+            let uncommitted = |dots: Dots| match self.node().group(range) {
+                Some(group) => group.uncommitted(None, &dots),
+                None => dots,
             };
-            if is_mixed {
-                // Include the revision, so that replaced values that the session had not seen can be counted.
-                seen.insert_all(Actor::LOG, &Intervals::up_to(wanted.revision.0));
-            }
+            let (seen, must_wait) =
+                write
+                    .session
+                    .before_strong_write(range, &write.key, uncommitted);
+            write.reads_state |= must_wait;
             return Ok(if seen.is_empty() {
                 Bytes::new()
             } else {

@@ -27,7 +27,7 @@ impl Gateway {
         let is_ladder = !write.plan.strong.is_empty();
         // Coarse dots only tell which writes a replica needs, not which were seen. Checked last, because it
         // copies the session's dots.
-        let has_exact_dots = || !write.session.seen_before(write.key_ref.range.id).is_coarse;
+        let has_exact_dots = || !write.session.is_coarse(write.key_ref.range.id);
         is_plain
             && is_ladder
             && !is_replica

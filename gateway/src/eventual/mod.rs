@@ -1,6 +1,7 @@
 //! Requests to the eventual store: chooses the coordinator, builds the client's response, and encodes and
 //! decodes causal contexts. Storage, replication and merging are in `quorate_eventual`.
 
+mod batch;
 mod cache_scan;
 pub(crate) mod converge;
 mod delete_prefix;
@@ -15,7 +16,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_cluster::version::ONE_COPY_VERSION;
 use quorate_eventual::{
@@ -31,27 +31,19 @@ use quorate_types::{
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::request::budget::{ResponseBudget, omitted_result, part_concurrency};
 use crate::request::consistency::{self, EventualPlan, WritePlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::{KeyRef, keyspace, range_of};
-use crate::request::receipt::{self, as_micros};
+use crate::request::receipt::as_micros;
 use crate::request::request_ids::{WriteId, request_id_to_wire};
-use crate::request::response::{OperationResponse, detached, effect_of_batch, is_get};
+use crate::request::response::OperationResponse;
 use crate::request::session_token::SeenWrites as SessionSeen;
 use crate::request::validate;
 use crate::routing::coordinator::{ResendPolicy, adjust_for_lost_attempt};
 use crate::routing::coordinator_choice::Quorum;
 use crate::strong::session::{Session, Views, describe_missing};
 use crate::{metrics, planted_bugs};
-
-/// Maximum number of operations of one batch that run at a time.
-const BATCH_CONCURRENCY_MAX: usize = 64;
-/// The number of sequence numbers that are reserved for the operations of one batch.
-const BATCH_SEQUENCE_STRIDE: u64 = 1 << 16;
-/// XORed into the client ID, so that the request IDs of a batch's operations differ from the client's own.
-const BATCH_CLIENT_MASK: u64 = 0xba7c_4000_0000_0000;
 
 /// A write of the eventual store.
 pub(crate) struct EventualWrite<'a> {
@@ -79,19 +71,22 @@ pub(crate) struct EventualWriteResult {
 
 /// The writes that a session has seen once a write returns. An update of a typed key returns the key's
 /// resulting value, so it also counts as a read.
-fn seen_by_writer(update: &Update, done: &WriteResult) -> SessionSeen {
-    let mut seen = SessionSeen {
+fn seen_by_writer(write: &EventualWrite<'_>, done: &WriteResult) -> SessionSeen {
+    let mut of_key = SessionSeen {
         revision: done.committed.unwrap_or(Revision::ZERO),
-        dots: done.dots.clone(),
         ..SessionSeen::default()
     };
-    match update {
+    match write.update {
         Update::Put(_) | Update::Delete | Update::Linked(_) | Update::Assigned(_) => {}
         Update::PutLatest(_)
         | Update::Increment(_)
         | Update::Add(_)
         | Update::Remove(_)
-        | Update::Fields(_) => seen.merge(&SessionSeen::from_context(done.state.context())),
+        | Update::Fields(_) => of_key.merge(&SessionSeen::from_context(done.state.context())),
+    }
+    let mut seen = SessionSeen::written(&done.dots);
+    if of_key != SessionSeen::default() {
+        seen.merge(&of_key.for_key(&write.key_ref.key));
     }
     seen
 }
@@ -249,7 +244,7 @@ impl Gateway {
         let (is_retry, first_tried) =
             (write_id().retry_age.is_some(), write.request_id.first_tried);
         let sent_at = if is_retry {
-            Some(self.on_slowest_clock(first_tried))
+            Some(self.on_slowest_clock(first_tried).0)
         } else {
             let forwarded = context.forwarded.filter(|_| write.session.has_token());
             forwarded.and_then(|forwarded| forwarded.sent_at)
@@ -259,14 +254,18 @@ impl Gateway {
             key: key_ref.key.clone(),
             update: write.update.clone(),
             seen,
-            session: write.session.seen_before(key_ref.range.id),
+            session: write
+                .session
+                .before_eventual_write(key_ref, context.deadline),
             sent_at,
             is_retry,
             expiry,
-            // A retry must not look newer than the writes that followed its first attempt.
-            timestamp: sent_at
-                .filter(|_| is_retry && write.update.is_repeatable())
-                .unwrap_or(now),
+            // A retry must look neither newer than the writes after its first attempt, nor older than those before.
+            timestamp: if is_retry && write.update.is_repeatable() {
+                self.on_slowest_clock(first_tried).1
+            } else {
+                now
+            },
             author: context.author,
             request_id: Some((write.request_id.id, first_tried)),
             digest: context.digest,
@@ -285,15 +284,20 @@ impl Gateway {
         respond(self.write_result(write, done?, shown, context)?)
     }
 
-    /// A time that every node's clock had reached when this node's showed `time`.
-    fn on_slowest_clock(&self, time: Timestamp) -> Timestamp {
+    /// The earliest and the latest time that the slowest clock can have shown when this node's showed `time`.
+    fn on_slowest_clock(&self, time: Timestamp) -> (Timestamp, Timestamp) {
         let catalog = self.node().catalog();
         let offsets = catalog
             .nodes()
             .iter()
             .filter_map(|node| self.node().peer_clock_offset(node.id));
-        let lag = offsets.map(|offset| offset.lower).fold(0, i64::min);
-        time.saturating_sub(Duration::from_micros(lag.unsigned_abs()).min(CLOCK_OFFSET_MAX))
+        let (lower, upper) = offsets.fold((0, 0), |(lower, upper), it| {
+            (it.lower.min(lower), it.upper.min(upper))
+        });
+        let behind = |lag: i64| {
+            time.saturating_sub(Duration::from_micros(lag.unsigned_abs()).min(CLOCK_OFFSET_MAX))
+        };
+        (behind(lower), behind(upper))
     }
 
     /// Applies backpressure while disks are full or behind. A write of a `mixed` keyspace with a
@@ -360,10 +364,11 @@ impl Gateway {
         if let Some(group) = &group {
             group.count_request(Some(&key_ref.key));
         }
-        let seen = seen_by_writer(&write.update, &done);
+        receipt.session_missing = describe_missing(&done.session_missing);
+        let seen = || seen_by_writer(write, &done);
         receipt.session_token = write
             .session
-            .token_after(done.range, &seen, group.as_deref());
+            .token_after(done.range, seen, group.as_deref());
         if let Some(micros) = &mut receipt.micros {
             micros.disk = as_micros(done.stored_after);
         }
@@ -605,10 +610,10 @@ impl Gateway {
         if let Some(group) = &group {
             group.count_request(Some(&key_ref.key));
         }
-        let seen = SessionSeen::from_context(done.state.context());
+        let seen = || SessionSeen::from_context(done.state.context()).for_key(&key_ref.key);
         receipt.session_token = read
             .session
-            .token_after(key_ref.range.id, &seen, group.as_deref());
+            .token_after(key_ref.range.id, seen, group.as_deref());
         receipt.fallback = fallback_name(done.fallback);
         receipt.session_missing = describe_missing(&done.missing);
         receipt.visible_after_us = done.visible_after.map(as_micros);
@@ -623,164 +628,5 @@ impl Gateway {
         }
         response.partial = done.partial;
         Ok(response)
-    }
-
-    /// Runs a batch in the eventual store, each operation independently.
-    pub(crate) async fn eventual_batch(
-        &self,
-        keyspace: &KeyspaceView,
-        request: &v1::BatchRequest,
-        context: Context,
-    ) -> Result<v1::BatchResponse, GatewayError> {
-        let session = self.session(keyspace, request.consistency.as_ref())?;
-        let mut budget = ResponseBudget::new(self.admission());
-        let is_full = &AtomicBool::new(false);
-        let mut served = Vec::with_capacity(request.operations.len());
-        for (index, operation) in request.operations.iter().enumerate() {
-            let request_id = request.request_id.map(|id| v1::RequestId {
-                // Each operation is a separate write with its own request ID.
-                client: id.client ^ BATCH_CLIENT_MASK,
-                sequence: id
-                    .sequence
-                    .wrapping_mul(BATCH_SEQUENCE_STRIDE)
-                    .wrapping_add(index as u64),
-                ..id
-            });
-            served.push(async move {
-                if is_get(operation) && is_full.load(Ordering::Relaxed) {
-                    return Ok((omitted_result(), None));
-                }
-                self.execute_batch_operation(request, operation, request_id, context)
-                    .await
-            });
-        }
-        let has_gets = request.operations.iter().any(is_get);
-        let value_bytes = usize::from(has_gets) * keyspace.options.value_max_bytes as usize;
-        let results: Vec<_> = futures::stream::iter(served)
-            .buffered(part_concurrency(BATCH_CONCURRENCY_MAX, value_bytes))
-            .map(|mut served| {
-                if let Ok((result, _)) = &mut served {
-                    budget.fit(std::slice::from_mut(result));
-                    is_full.store(budget.is_exceeded(), Ordering::Relaxed);
-                }
-                served
-            })
-            .collect()
-            .await;
-        if let Some(error) = results.iter().find_map(|result| result.as_ref().err())
-            && results.iter().all(Result::is_err)
-        {
-            return Err(error.clone());
-        }
-        let mut receipts = Vec::new();
-        let results = results.into_iter().map(|result| match result {
-            Ok((result, receipt)) => {
-                receipts.extend(receipt);
-                result
-            }
-            Err(error) => v1::OperationResult {
-                error: Some(error.into()),
-                ..v1::OperationResult::default()
-            },
-        });
-        let results: Vec<_> = results.collect();
-        let is_read_only = request.operations.iter().all(is_get);
-        budget.check_load(effect_of_batch(&results, is_read_only))?;
-        let tokens = receipts.iter().map(|receipt| &receipt.session_token);
-        let token = session.merge_tokens(tokens);
-        let receipt = receipts
-            .into_iter()
-            .reduce(receipt::merge)
-            .map(|receipt| v1::Receipt {
-                session_token: token,
-                ..receipt
-            });
-        Ok(v1::BatchResponse { results, receipt })
-    }
-
-    /// Serves an operation of a batch as a request of its own.
-    async fn execute_as_request<T: OperationResponse>(
-        &self,
-        mut request: Request,
-        context: Context,
-    ) -> Result<T, GatewayError> {
-        let response = Box::pin(self.execute_through_splits(&mut request, context)).await?;
-        T::unpack(*response).ok_or_else(|| GatewayError::internal("unexpected response type"))
-    }
-
-    async fn execute_batch_operation(
-        &self,
-        request: &v1::BatchRequest,
-        operation: &v1::Operation,
-        request_id: Option<v1::RequestId>,
-        context: Context,
-    ) -> Result<(v1::OperationResult, Option<v1::Receipt>), GatewayError> {
-        use v1::operation::Operation as Op;
-        let keyspace = request.keyspace.clone();
-        let consistency = request.consistency.clone();
-        match operation.operation.clone() {
-            Some(Op::Put(put)) => {
-                let put = v1::PutRequest {
-                    keyspace,
-                    key: put.key,
-                    value: put.value,
-                    ttl_ms: put.ttl_ms,
-                    consistency,
-                    request_id,
-                    context: None,
-                    lease: put.lease,
-                };
-                let done: v1::PutResponse =
-                    self.execute_as_request(Request::Put(put), context).await?;
-                let result = v1::OperationResult {
-                    revision: done.revision,
-                    ..v1::OperationResult::default()
-                };
-                Ok((result, done.receipt))
-            }
-            Some(Op::Delete(delete)) => {
-                let delete = v1::DeleteRequest {
-                    keyspace,
-                    key: delete.key,
-                    consistency,
-                    request_id,
-                    ..v1::DeleteRequest::default()
-                };
-                let delete = Request::Delete(delete);
-                let done: v1::DeleteResponse = self.execute_as_request(delete, context).await?;
-                let result = v1::OperationResult {
-                    found: done.deleted > 0,
-                    revision: done.revision,
-                    ..v1::OperationResult::default()
-                };
-                Ok((result, done.receipt))
-            }
-            Some(Op::Get(get)) => {
-                let get = v1::GetRequest {
-                    keyspace,
-                    key: get.key,
-                    consistency,
-                    at_revision: 0,
-                };
-                let mut response: v1::GetResponse =
-                    self.execute_as_request(Request::Get(get), context).await?;
-                if !response.siblings.is_empty() || response.typed.is_some() {
-                    // Copy the parts that are kept, so that they do not keep the peer's whole response in
-                    // memory.
-                    (response.entry, response.receipt) =
-                        (response.entry.map(detached), response.receipt.map(detached));
-                }
-                let result = v1::OperationResult {
-                    found: response.found,
-                    entry: response.entry,
-                    ..v1::OperationResult::default()
-                };
-                Ok((result, response.receipt))
-            }
-            None => Err(GatewayError::field(
-                "operations",
-                "specify one of put, delete, get",
-            )),
-        }
     }
 }

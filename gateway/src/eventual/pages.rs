@@ -113,10 +113,10 @@ impl Gateway {
     ) -> v1::Receipt {
         let rung = consistency::read_rung_to_wire(scan.level);
         let holders = (&done.replicas[..], &[][..]);
-        let seen = SessionSeen::from_context(&done.context);
+        let seen = || SessionSeen::from_context(&done.context);
         let group = self.node().group(range.id);
         v1::Receipt {
-            session_token: scan.session.token_after(range.id, &seen, group.as_deref()),
+            session_token: scan.session.token_after(range.id, seen, group.as_deref()),
             tentative: done.tentative,
             fallback: fallback_name(done.fallback),
             session_missing: describe_missing(&done.missing),

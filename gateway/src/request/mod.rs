@@ -20,6 +20,7 @@ pub mod response;
 pub mod schema;
 pub mod secret_cipher;
 pub mod secret_marks;
+pub(crate) mod session_keys;
 pub(crate) mod session_lineage;
 pub(crate) mod session_token;
 pub mod validate;

@@ -18,6 +18,7 @@ use quorate_types::{RangeId, Revision};
 
 use crate::request::errors::GatewayError;
 use crate::request::opaque::{self, ClusterTag, Kind};
+use crate::request::session_keys::{RANGE_KEYS_MAX, SeenKeys, TOKEN_KEYS_MAX, get_dots, put_dots};
 
 /// Maximum number of ranges in one token.
 pub const TOKEN_RANGES_MAX: usize = 512;
@@ -66,6 +67,8 @@ pub struct SeenWrites {
     pub is_coarse: bool,
     /// Whether the dots may include uncommitted writes that the client has not seen. Implies `is_coarse`.
     pub is_widened: bool,
+    /// The keys that these writes were seen for, as far as they are known.
+    pub keys: SeenKeys,
 }
 
 impl SeenWrites {
@@ -86,8 +89,35 @@ impl SeenWrites {
         }
     }
 
+    /// An eventual write of the session itself.
+    pub fn written(dots: &Dots) -> SeenWrites {
+        SeenWrites {
+            dots: dots.clone(),
+            keys: SeenKeys::written(dots),
+            ..SeenWrites::default()
+        }
+    }
+
+    /// Marks these writes as seen only for the encoded `key`.
+    pub fn for_key(self, key: &[u8]) -> SeenWrites {
+        SeenWrites {
+            keys: SeenKeys::read(key, self.to_dots()),
+            ..self
+        }
+    }
+
+    /// The writes that the session may have seen for any key.
+    pub fn unattributed(&self) -> Dots {
+        self.keys.unattributed(&self.to_dots())
+    }
+
     /// Merges `other` into this entry.
     pub fn merge(&mut self, other: &SeenWrites) {
+        if !(self.keys.is_empty() && other.keys.is_empty()) {
+            let mut unattributed = self.unattributed();
+            unattributed.union(&other.unattributed());
+            self.keys.merge(&other.keys, &unattributed);
+        }
         self.revision = self.revision.max(other.revision);
         self.dots.union(&other.dots);
         self.is_coarse |= other.is_coarse;
@@ -162,21 +192,20 @@ impl SessionToken {
             let range = RangeId(body.try_get_u64().ok()?);
             let revision = Revision(body.try_get_u64().ok()?);
             let precision = body.try_get_u8().ok().filter(|byte| *byte <= INCOMPLETE)?;
-            let dots_bytes = usize::from(body.try_get_u16().ok()?);
-            if body.remaining() < dots_bytes {
-                return None;
-            }
-            let dots = match dots_bytes {
-                0 => Dots::new(),
-                _ => Dots::from_bytes(&body.split_to(dots_bytes)).ok()?,
-            };
+            let dots = get_dots(&mut body)?;
             let seen = SeenWrites {
                 revision,
                 is_coarse: precision != EXACT,
                 is_widened: precision == WIDENED && !dots.is_empty(),
                 dots,
+                keys: SeenKeys::default(),
             };
             ranges.insert(range, seen);
+        }
+        if body.has_remaining() {
+            for seen in ranges.values_mut() {
+                seen.keys = SeenKeys::decode(&mut body)?;
+            }
         }
         let token = SessionToken {
             floor,
@@ -188,45 +217,39 @@ impl SessionToken {
 
     /// The token's bytes.
     pub fn encode(&self, binding: Binding) -> Bytes {
-        let sealed = self.encode_as(binding, false);
-        match sealed {
-            Some(sealed) if sealed.len() <= TOKEN_MAX_BYTES => sealed,
-            // Without its ranges the token fits. It is marked as full, so it will be rejected.
-            _ => SessionToken {
-                floor: self.floor,
-                ..SessionToken::default()
-            }
-            .encode_as(binding, true)
-            .unwrap_or_default(),
-        }
+        let has_keys = self.ranges.values().any(|seen| !seen.keys.is_empty());
+        // Without its ranges the token fits. It is marked as full, so it will be rejected.
+        let full = SessionToken {
+            floor: self.floor,
+            is_full: true,
+            ..SessionToken::default()
+        };
+        self.try_encode(binding, has_keys)
+            .or_else(|| self.try_encode(binding, false))
+            .or_else(|| full.try_encode(binding, false))
+            .unwrap_or_default()
     }
 
-    /// `None`: the dots of one range alone are too long.
-    fn encode_as(&self, (cluster, keyspace): Binding, is_full: bool) -> Option<Bytes> {
-        let count = u16::try_from(self.ranges.len()).ok()?;
-        let dots = self.ranges.values().map(|seen| {
-            if seen.dots.is_empty() {
-                Some((Bytes::new(), 0))
-            } else {
-                let dots = seen.dots.to_bytes();
-                let bytes = u16::try_from(dots.len()).ok()?;
-                Some((dots, bytes))
+    /// Returns `None` if the token is too long. The keys follow the ranges, and require cluster version 10.
+    fn try_encode(&self, (cluster, keyspace): Binding, with_keys: bool) -> Option<Bytes> {
+        let mut body = Vec::new();
+        body.put_u64(keyspace.0);
+        body.put_u8(u8::from(self.is_full));
+        body.put_u64(self.floor.0);
+        body.put_u16(u16::try_from(self.ranges.len()).ok()?);
+        for (range, seen) in &self.ranges {
+            body.put_u64(range.0);
+            body.put_u64(seen.revision.0);
+            body.put_u8(seen.precision());
+            put_dots(&mut body, &seen.dots)?;
+        }
+        if with_keys {
+            for seen in self.ranges.values() {
+                seen.keys.encode(&mut body)?;
             }
-        });
-        let dots = dots.collect::<Option<Vec<_>>>()?;
-        Some(opaque::seal(Kind::Session, cluster, |body| {
-            body.put_u64(keyspace.0);
-            body.put_u8(u8::from(is_full || self.is_full));
-            body.put_u64(self.floor.0);
-            body.put_u16(count);
-            for ((range, seen), (dots, bytes)) in self.ranges.iter().zip(dots) {
-                body.put_u64(range.0);
-                body.put_u64(seen.revision.0);
-                body.put_u8(seen.precision());
-                body.put_u16(bytes);
-                body.put_slice(&dots);
-            }
-        }))
+        }
+        let sealed = opaque::seal(Kind::Session, cluster, |sealed| sealed.put_slice(&body));
+        (sealed.len() <= TOKEN_MAX_BYTES).then_some(sealed)
     }
 
     /// The ranges that a token of any keyspace of `cluster` names; none if it cannot be decoded.
@@ -285,6 +308,7 @@ impl SessionToken {
             && uncommitted != entry.dots
         {
             entry.is_widened &= !uncommitted.is_empty();
+            entry.keys.retain(&uncommitted);
             entry.dots = uncommitted;
             entry.is_coarse = true;
             entry.revision = entry.revision.max(revision);
@@ -301,10 +325,20 @@ impl SessionToken {
         }
     }
 
-    /// Marks all coarse entries as widened, so that nodes before cluster version 10 can decode the token.
-    pub fn widen_coarse_entries(&mut self) {
+    /// Forgets the oldest keys of the ranges that have more than their share.
+    pub fn limit_keys(&mut self) {
+        let keys_max = (TOKEN_KEYS_MAX / self.ranges.len().max(1)).min(RANGE_KEYS_MAX);
+        for seen in self.ranges.values_mut() {
+            seen.keys
+                .limit(keys_max, seen.dots.intervals() + RANGE_INTERVALS_MAX);
+        }
+    }
+
+    /// Forgets all keys and marks coarse entries as widened, so that nodes before cluster version 10 can decode the token.
+    pub fn downgrade(&mut self) {
         for seen in self.ranges.values_mut() {
             seen.is_widened = seen.is_coarse;
+            seen.keys = SeenKeys::default();
         }
     }
 
@@ -390,7 +424,7 @@ mod tests {
         token.record(RangeId(2), &at(10));
         token.record(RangeId(3), &at(20));
         token.record(RangeId(2), &at(5));
-        token.record(RangeId(2), &dots(&[4, 9]));
+        token.record(RangeId(2), &dots(&[4, 9]).for_key(b"k"));
         let read = SessionToken::decode(binding(), &token.encode(binding())).unwrap();
         assert_eq!(read, token);
         let required = read.required(RangeId(2));

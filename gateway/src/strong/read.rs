@@ -231,7 +231,10 @@ impl Gateway {
             }
         };
         // The receipt must be built after the table was read.
-        let observed = view.seen.as_ref().map_or(Observed::Values, Observed::Key);
+        let observed = view
+            .seen
+            .as_ref()
+            .map_or(Observed::Values, |seen| Observed::Key(&read.key, seen));
         let mut receipt =
             self.read_receipt(&read.session, group, snapshot, observed, level, context);
         if let Some(closed) = reserved_above {

@@ -23,7 +23,7 @@ use crate::gateway::Gateway;
 use crate::request::consistency;
 use crate::request::errors::GatewayError;
 use crate::request::errors::text::truncate_message;
-use crate::request::key::identity_of;
+use crate::request::key::{KeyRef, identity_of};
 use crate::request::receipt::Timing;
 use crate::request::session_lineage::{self, UnprovenEntries};
 use crate::request::session_token::{
@@ -41,10 +41,10 @@ const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The data that a response from committed state reveals, besides its revision.
 #[derive(Clone, Copy)]
 pub(crate) enum Observed<'a> {
-    /// Only that a write was committed.
-    Nothing,
-    /// One key, for which the log has these dots.
-    Key(&'a Dots),
+    /// Only that a write of this encoded key was committed.
+    Write(&'a [u8]),
+    /// One encoded key, for which the log has these dots.
+    Key(&'a [u8], &'a Dots),
     /// Values whose dots are represented only by the revision. A write on another replica cannot tell which
     /// values it replaces until that replica has caught up.
     Values,
@@ -155,10 +155,9 @@ impl Session {
         self.unproven.contains_key(&range) || token.is_some_and(|token| token.is_at_floor(range))
     }
 
-    /// Whether it may require uncommitted writes of a range that it has not seen. A strong write then cannot
-    /// list the dots that it replaces, and must wait until the log has committed them.
-    pub(crate) fn is_widened(&self, range: RangeId) -> bool {
-        self.required(range).is_widened
+    /// Whether its requirement for a range does not identify the values that it has seen.
+    pub(crate) fn is_coarse(&self, range: RangeId) -> bool {
+        self.required(range).is_coarse
     }
 
     /// Its token after each range has committed, by the given revision, all writes that the session has seen
@@ -187,7 +186,7 @@ impl Session {
     }
 
     /// The part of that state that is known to belong to the range.
-    pub(crate) fn proven(&self, range: RangeId) -> SeenWrites {
+    fn proven(&self, range: RangeId) -> SeenWrites {
         let token = self.token.as_ref();
         token.map_or_else(SeenWrites::default, |token| token.required(range))
     }
@@ -211,13 +210,61 @@ impl Session {
         }
     }
 
+    /// The dots of `seen` that a write of `key` lists as replaced.
+    fn replaced_by(&self, key: &[u8], seen: &SeenWrites) -> Dots {
+        if self.has_old_readers {
+            seen.to_dots()
+        } else {
+            seen.keys.replaced_by(key)
+        }
+    }
+
     /// The writes that an eventual write must causally follow.
-    pub(crate) fn seen_before(&self, range: RangeId) -> SessionDots {
-        let seen = self.required(range);
+    pub(crate) fn before_eventual_write(
+        &self,
+        key_ref: &KeyRef<'_>,
+        deadline: Instant,
+    ) -> SessionDots {
+        if !self.has_token() {
+            return SessionDots::default();
+        }
+        let seen = self.required(key_ref.range.id);
+        let mut awaited = self.eventual_requirement(key_ref.range.id, deadline);
+        let mut replaced = Dots::new();
+        // A coordinator can replace only those parts of a typed key that it knows.
+        if !seen.is_coarse && !key_ref.keyspace.options.conflict.is_typed() {
+            replaced = self.replaced_by(&key_ref.key, &seen);
+            awaited.dots = seen.unattributed().without(&replaced);
+        }
         SessionDots {
             dots: seen.to_dots(),
-            is_coarse: seen.is_coarse,
+            replaced,
+            awaited,
         }
+    }
+
+    /// The dots that a strong write of `key` lists as seen, and whether it must first wait until the log has the
+    /// session's other writes, to replace them as committed values. `uncommitted` filters out committed dots.
+    pub(crate) fn before_strong_write(
+        &self,
+        range: RangeId,
+        key: &[u8],
+        uncommitted: impl FnOnce(Dots) -> Dots,
+    ) -> (Dots, bool) {
+        if !(self.has_token() && self.is_mixed) {
+            return (Dots::new(), false);
+        }
+        let seen = self.proven(range);
+        let unlisted = if seen.is_widened {
+            seen.dots.clone()
+        } else {
+            uncommitted(seen.dots.without(&self.replaced_by(key, &seen)))
+        };
+        let must_wait = seen.is_widened
+            || self.unproven.contains_key(&range)
+            || !seen.keys.unattributed(&unlisted).is_empty();
+        // Committed values are replaced anyway, but those that the session had not seen are counted.
+        (seen.to_dots().without(&unlisted), must_wait)
     }
 
     /// The deadline for a replica to catch up.
@@ -241,9 +288,12 @@ impl Session {
         revision: Revision,
         observed: Observed<'_>,
     ) -> Bytes {
+        if !self.has_token() {
+            return Bytes::new();
+        }
         let seen = match observed {
-            Observed::Nothing => SeenWrites::default(),
-            Observed::Key(context) => SeenWrites::from_context(context),
+            Observed::Write(_) => SeenWrites::default(),
+            Observed::Key(_, context) => SeenWrites::from_context(context),
             Observed::Values => SeenWrites {
                 is_coarse: self.is_mixed,
                 ..SeenWrites::default()
@@ -259,7 +309,11 @@ impl Session {
             revision: seen.revision.max(revision).max(newest),
             ..seen
         };
-        self.token_after(group.range_id(), &seen, Some(group))
+        let seen = match observed {
+            Observed::Write(key) | Observed::Key(key, _) if self.is_mixed => seen.for_key(key),
+            Observed::Write(_) | Observed::Key(..) | Observed::Values => seen,
+        };
+        self.token_after(group.range_id(), || seen, Some(group))
     }
 
     /// The token after the session has seen `seen` in a range; empty if there is no session. `group` is the
@@ -267,14 +321,14 @@ impl Session {
     pub(crate) fn token_after(
         &self,
         range: RangeId,
-        seen: &SeenWrites,
+        seen: impl FnOnce() -> SeenWrites,
         group: Option<&Group>,
     ) -> Bytes {
         let Some(token) = &self.token else {
             return Bytes::new();
         };
         let mut token = token.clone();
-        token.record(range, seen);
+        token.record(range, &seen());
         let intervals = token.required(range).dots.intervals();
         if let Some(group) = group.filter(|_| intervals > RANGE_INTERVALS_KEPT) {
             drop_committed_dots(&mut token, group);
@@ -304,8 +358,9 @@ impl Session {
         } else {
             0
         });
+        token.limit_keys();
         if self.has_old_readers {
-            token.widen_coarse_entries();
+            token.downgrade();
         }
         token.encode(self.binding)
     }

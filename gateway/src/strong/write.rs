@@ -308,7 +308,7 @@ impl Gateway {
         let observed = if write.reads_state {
             Observed::Values
         } else {
-            Observed::Nothing
+            Observed::Write(&write.key)
         };
         receipt.session_token =
             write

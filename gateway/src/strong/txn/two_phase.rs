@@ -107,14 +107,14 @@ impl CrossRangeTxn<'_> {
 
     /// The session tokens that record `revision` for the other ranges.
     fn tokens(&self, revision: Revision) -> Vec<Bytes> {
-        let seen = SeenWrites {
+        let seen = || SeenWrites {
             revision,
             // The dots of absorbed values that it has read are known only by this revision.
             is_coarse: self.is_mixed(),
             ..SeenWrites::default()
         };
         let others = self.others.iter();
-        let tokens = others.map(|part| self.write.session.token_after(part.range.id, &seen, None));
+        let tokens = others.map(|part| self.write.session.token_after(part.range.id, seen, None));
         tokens.collect()
     }
 }

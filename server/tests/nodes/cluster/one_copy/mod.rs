@@ -5,6 +5,7 @@ mod moves;
 mod pairs;
 mod parts;
 mod retries;
+mod sessions;
 
 use std::time::Duration;
 
@@ -77,7 +78,7 @@ impl<'a> Keyspace<'a> {
                 .all(|node| node.catalog().cluster_version() == CLUSTER_VERSION)
         };
         eventually("the version is raised", is_raised).await;
-        let name = format!("{mode}-{conflict}");
+        let name = format!("{mode}-{conflict}").replace('_', "-");
         let options = v1::KeyspaceOptions {
             mode: mode.to_owned(),
             conflict: conflict.to_owned(),

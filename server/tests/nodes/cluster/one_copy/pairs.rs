@@ -223,3 +223,40 @@ fn an_update_that_overtakes_another_removes_no_other_element() {
         }
     });
 }
+
+#[test]
+fn a_batch_applies_the_operations_of_one_key_in_order() {
+    use v1::operation::Operation;
+    with_cluster(9, |world| async move {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        for node in 0..4 {
+            let values = ["a", "b", "c", "d"].map(|it| format!("{it}{node}"));
+            let operations = values.iter().flat_map(|value| {
+                let put = v1::operation::Put {
+                    key: "k".into(),
+                    value: value.clone().into(),
+                    ..Default::default()
+                };
+                [
+                    Operation::Put(put),
+                    Operation::Get(v1::operation::Get { key: "k".into() }),
+                ]
+            });
+            let batch = Request::Batch(v1::BatchRequest {
+                keyspace: keyspace.name.clone(),
+                operations: operations
+                    .map(|it| v1::Operation {
+                        operation: Some(it),
+                    })
+                    .collect(),
+                consistency: level("eventual:quorum"),
+                request_id: None,
+            });
+            let Response::Batch(response) = world.request(node, batch).await.unwrap() else {
+                panic!("unexpected response");
+            };
+            let read = response.results.iter().filter_map(|it| it.entry.as_ref());
+            assert_eq!(read.map(|it| text(&it.value)).collect::<Vec<_>>(), values);
+        }
+    });
+}

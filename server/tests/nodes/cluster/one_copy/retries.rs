@@ -113,3 +113,26 @@ fn a_client_with_a_wrong_clock_writes_at_every_level() {
         assert_eq!(keyspace.settled("k").await, ["8"]);
     });
 }
+
+#[test]
+fn a_retry_is_newer_than_the_write_before_its_first_attempt() {
+    with_cluster(25, |world| async move {
+        let keyspace = Keyspace::create(&world, "mixed", "last_write_wins").await;
+        // Slow links make the measured clock offsets uncertain.
+        (0..4).for_each(|node| keyspace.delay_to(node, 40));
+        sleep(SETTLE * 10).await;
+        keyspace
+            .write(keyspace.leader, "k", put("earlier"), "eventual:one")
+            .await;
+        sleep(Duration::from_millis(3)).await;
+        let id = v1::RequestId {
+            retry_age_us: Some(1),
+            ..keyspace.new_id()
+        };
+        keyspace
+            .send(keyspace.leader, "k", put("retried"), "eventual:one", id)
+            .await
+            .unwrap();
+        assert_eq!(keyspace.settled("k").await, ["retried"]);
+    });
+}

@@ -1,0 +1,194 @@
+//! Batches at eventual levels. Each operation is served as a request of its own.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures::StreamExt;
+use quorate_cluster::catalog::KeyspaceView;
+use quorate_proto::v1::{self, pipeline_request::Request};
+use tokio::sync::Mutex;
+use tokio::task::unconstrained;
+
+use crate::gateway::Gateway;
+use crate::request::budget::{ResponseBudget, omitted_result, part_concurrency};
+use crate::request::context::Context;
+use crate::request::errors::GatewayError;
+use crate::request::receipt;
+use crate::request::response::{OperationResponse, detached, effect_of_batch, is_get};
+use crate::request::validate::operation_key;
+
+/// Maximum number of operations of one batch that run at a time.
+const BATCH_CONCURRENCY_MAX: usize = 64;
+/// The number of sequence numbers that are reserved for the operations of one batch.
+const BATCH_SEQUENCE_STRIDE: u64 = 1 << 16;
+/// XORed into the client ID, so that the request IDs of a batch's operations differ from the client's own.
+const BATCH_CLIENT_MASK: u64 = 0xba7c_4000_0000_0000;
+
+impl Gateway {
+    /// Runs a batch in the eventual store, each operation independently. Those of one key run in order.
+    pub(crate) async fn eventual_batch(
+        &self,
+        keyspace: &KeyspaceView,
+        request: &v1::BatchRequest,
+        context: Context,
+    ) -> Result<v1::BatchResponse, GatewayError> {
+        let session = self.session(keyspace, request.consistency.as_ref())?;
+        let mut budget = ResponseBudget::new(self.admission());
+        let is_full = &AtomicBool::new(false);
+        let mut served = Vec::with_capacity(request.operations.len());
+        let mut key_locks: HashMap<_, Arc<Mutex<()>>> = HashMap::new();
+        for (index, operation) in request.operations.iter().enumerate() {
+            let key_lock = key_locks
+                .entry(operation_key(operation))
+                .or_default()
+                .clone();
+            let request_id = request.request_id.map(|id| v1::RequestId {
+                // Each operation is a separate write with its own request ID.
+                client: id.client ^ BATCH_CLIENT_MASK,
+                sequence: id
+                    .sequence
+                    .wrapping_mul(BATCH_SEQUENCE_STRIDE)
+                    .wrapping_add(index as u64),
+                ..id
+            });
+            served.push(async move {
+                // The lock is fair, and the operations start in order.
+                let _guard = unconstrained(key_lock.lock()).await;
+                if is_get(operation) && is_full.load(Ordering::Relaxed) {
+                    return Ok((omitted_result(), None));
+                }
+                self.execute_batch_operation(request, operation, request_id, context)
+                    .await
+            });
+        }
+        let has_gets = request.operations.iter().any(is_get);
+        let value_bytes = usize::from(has_gets) * keyspace.options.value_max_bytes as usize;
+        let results: Vec<_> = futures::stream::iter(served)
+            .buffered(part_concurrency(BATCH_CONCURRENCY_MAX, value_bytes))
+            .map(|mut served| {
+                if let Ok((result, _)) = &mut served {
+                    budget.fit(std::slice::from_mut(result));
+                    is_full.store(budget.is_exceeded(), Ordering::Relaxed);
+                }
+                served
+            })
+            .collect()
+            .await;
+        if let Some(error) = results.iter().find_map(|result| result.as_ref().err())
+            && results.iter().all(Result::is_err)
+        {
+            return Err(error.clone());
+        }
+        let mut receipts = Vec::new();
+        let results = results.into_iter().map(|result| match result {
+            Ok((result, receipt)) => {
+                receipts.extend(receipt);
+                result
+            }
+            Err(error) => v1::OperationResult {
+                error: Some(error.into()),
+                ..v1::OperationResult::default()
+            },
+        });
+        let results: Vec<_> = results.collect();
+        let is_read_only = request.operations.iter().all(is_get);
+        budget.check_load(effect_of_batch(&results, is_read_only))?;
+        let tokens = receipts.iter().map(|receipt| &receipt.session_token);
+        let token = session.merge_tokens(tokens);
+        let receipt = receipts
+            .into_iter()
+            .reduce(receipt::merge)
+            .map(|receipt| v1::Receipt {
+                session_token: token,
+                ..receipt
+            });
+        Ok(v1::BatchResponse { results, receipt })
+    }
+
+    /// Serves an operation of a batch as a request of its own.
+    async fn execute_as_request<T: OperationResponse>(
+        &self,
+        mut request: Request,
+        context: Context,
+    ) -> Result<T, GatewayError> {
+        let response = Box::pin(self.execute_through_splits(&mut request, context)).await?;
+        T::unpack(*response).ok_or_else(|| GatewayError::internal("unexpected response type"))
+    }
+
+    async fn execute_batch_operation(
+        &self,
+        request: &v1::BatchRequest,
+        operation: &v1::Operation,
+        request_id: Option<v1::RequestId>,
+        context: Context,
+    ) -> Result<(v1::OperationResult, Option<v1::Receipt>), GatewayError> {
+        use v1::operation::Operation as Op;
+        let keyspace = request.keyspace.clone();
+        let consistency = request.consistency.clone();
+        match operation.operation.clone() {
+            Some(Op::Put(put)) => {
+                let put = v1::PutRequest {
+                    keyspace,
+                    key: put.key,
+                    value: put.value,
+                    ttl_ms: put.ttl_ms,
+                    consistency,
+                    request_id,
+                    context: None,
+                    lease: put.lease,
+                };
+                let done: v1::PutResponse =
+                    self.execute_as_request(Request::Put(put), context).await?;
+                let result = v1::OperationResult {
+                    revision: done.revision,
+                    ..v1::OperationResult::default()
+                };
+                Ok((result, done.receipt))
+            }
+            Some(Op::Delete(delete)) => {
+                let delete = v1::DeleteRequest {
+                    keyspace,
+                    key: delete.key,
+                    consistency,
+                    request_id,
+                    ..v1::DeleteRequest::default()
+                };
+                let delete = Request::Delete(delete);
+                let done: v1::DeleteResponse = self.execute_as_request(delete, context).await?;
+                let result = v1::OperationResult {
+                    found: done.deleted > 0,
+                    revision: done.revision,
+                    ..v1::OperationResult::default()
+                };
+                Ok((result, done.receipt))
+            }
+            Some(Op::Get(get)) => {
+                let get = v1::GetRequest {
+                    keyspace,
+                    key: get.key,
+                    consistency,
+                    at_revision: 0,
+                };
+                let mut response: v1::GetResponse =
+                    self.execute_as_request(Request::Get(get), context).await?;
+                if !response.siblings.is_empty() || response.typed.is_some() {
+                    // Copy the parts that are kept, so that they do not keep the peer's whole response in
+                    // memory.
+                    (response.entry, response.receipt) =
+                        (response.entry.map(detached), response.receipt.map(detached));
+                }
+                let result = v1::OperationResult {
+                    found: response.found,
+                    entry: response.entry,
+                    ..v1::OperationResult::default()
+                };
+                Ok((result, response.receipt))
+            }
+            None => Err(GatewayError::field(
+                "operations",
+                "specify one of put, delete, get",
+            )),
+        }
+    }
+}
