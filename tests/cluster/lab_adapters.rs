@@ -63,8 +63,10 @@ fn assert_prints(output: &Output, expected: &str) {
 
 #[test]
 fn leader_fault_lasts_until_the_failover() {
-    // The lab asks for the leader at most four times a second.
-    let hook = "case $call in *leader*) asked=$((asked + 1)); [ $asked -lt 20 ] || leader=2;; esac";
+    // The lab polls at most four times a second. Node 2 is elected after 10 polls, and rejects the next 10 writes.
+    let hook = r#"case $call in
+        *leader*) asked=$((asked + 1)); [ $asked -lt 10 ] || leader=2;;
+        *write*) tried=$((tried + 1)); [ $tried -gt 10 ] || { echo "{\"type\":\"fail\"}"; continue; };; esac"#;
     let results = run("--nemesis=kill-leader", hook, 0);
     assert_eq!(results["faults"][0]["successor"], 2, "{results}");
     assert!(

@@ -17,6 +17,8 @@ use crate::workload::WorkloadKind;
 pub(crate) const UNWRITTEN_KEY: i64 = -1;
 /// The register that is written to check whether the nodes are connected.
 const MARKER_KEY: i64 = -2;
+/// The register that is written to check whether a new leader serves.
+const FAILOVER_KEY: i64 = -3;
 /// Maximum time for a cluster that serves to report a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time after the heal for a write to reach all nodes.
@@ -49,6 +51,12 @@ impl Monitor {
             .call("read", UNWRITTEN_KEY, Json::Null)
             .await;
         response.into_result().map(drop)
+    }
+
+    /// Whether a node acknowledges a write.
+    pub(crate) async fn accepts_write(&self, node: usize) -> bool {
+        let write = self.clients[node - 1].call("write", FAILOVER_KEY, json!(node));
+        write.await.into_result().is_ok()
     }
 
     /// The node that most nodes report as the leader.

@@ -40,7 +40,16 @@ impl NemesisContext {
         })
     }
 
-    /// Waits until the other nodes report a new leader for one of a node's ranges.
+    /// Whether a newly elected leader has taken over. In Raft, the election decides which writes survive. Other
+    /// stores, such as MongoDB, still fetch the old leader's writes if the fault ends before the first new one.
+    async fn has_taken_over(&self, leader: usize) -> bool {
+        match self.cluster.monitor() {
+            Some(monitor) => monitor.accepts_write(leader).await,
+            None => true,
+        }
+    }
+
+    /// Waits until a new leader has taken over one of a node's ranges.
     async fn successor(&self, old: &Leadership) -> usize {
         let mut others = self.cluster.ids();
         others.retain(|node| *node != old.node);
@@ -53,6 +62,7 @@ impl NemesisContext {
                 .into_iter();
             if let Some((_, leader)) = leaders
                 .find(|(range, leader)| *leader != old.node && !old.other_ranges.contains(range))
+                && self.has_taken_over(leader).await
             {
                 return leader;
             }
