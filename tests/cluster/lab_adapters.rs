@@ -120,6 +120,21 @@ fn final_reads_cover_retired_keys() {
 }
 
 #[test]
+fn writes_that_the_final_reads_do_not_find_are_counted() {
+    for (kind, exit_code, expected) in [("ok", 1, " lost, "), ("info", 2, "had no final read")] {
+        let dir = TempDir::new().unwrap();
+        let hook = r#"case $call in *cas*) echo "{\"type\":\"fail\"}"; continue;;
+            *read*:10000?????,*) echo "{\"type\":\"KIND\"}"; continue;; esac"#;
+        let store = adapter(dir.path(), "files", &hook.replace("KIND", kind), "");
+        let out = dir.path().join("out");
+        let arguments = "run --hosts=proxy --nodes=1 --clients=1 --rate=5000 --time=2s";
+        let output = jepsen(&out, arguments, &[&store]);
+        results(&out, &output, exit_code);
+        assert_prints(&output, expected);
+    }
+}
+
+#[test]
 fn check_names_the_failed_step_and_shows_standard_error() {
     for (hook, levels, expected) in [
         ("", "", "FAILED  register: cas"),

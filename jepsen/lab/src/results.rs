@@ -17,6 +17,7 @@ use crate::receipts::ReceiptReport;
 use crate::record::Counts;
 use crate::recovery::Recovery;
 use crate::schedule::ScheduledFault;
+use crate::workload::WriteAudit;
 
 /// The overall outcome of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +47,7 @@ pub struct Results {
     pub(crate) check: CheckResult,
     pub(crate) counterexample: Option<Counterexample>,
     pub(crate) receipts: ReceiptReport,
+    pub(crate) write_audit: WriteAudit,
     pub(crate) schedule: Vec<ScheduledFault>,
     pub(crate) counts: Counts,
     /// The calls before the final reads.
@@ -93,6 +95,11 @@ impl Results {
         // An anomaly is evidence, however few calls it took.
         if self.verdict() != Verdict::Invalid {
             reasons.extend(gaps(&self.check.evidence, self.load_counts, self.counts));
+            if let unread @ 1.. = self.write_audit.unread {
+                reasons.push(format!(
+                    "{unread} of the acknowledged writes had no final read"
+                ));
+            }
         }
         let (served, min_percent) = (
             self.counts.served_percent(),
@@ -155,6 +162,11 @@ impl Results {
             }
         };
         let mut parts: Vec<String> = counts.into_iter().map(describe).collect();
+        // The other writes share their keys, so their loss cannot be counted.
+        if let lost @ 1.. = self.write_audit.lost {
+            let s = if lost == 1 { "" } else { "s" };
+            parts.insert(0, format!("at least {lost} write{s} lost"));
+        }
         if self.recovery.as_ref().is_some_and(|it| !it.is_complete()) {
             parts.push("the store did not recover".to_owned());
         }

@@ -86,6 +86,7 @@ pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, 
     let check = check_history(history.clone(), plan.model()?, stop).await?;
     let counterexample = Counterexample::read(&history, &check.report, &data.faults);
     let results = Results {
+        write_audit: workload.write_audit(),
         violations,
         check,
         counterexample: counterexample.map_err(|error| LabError::file(history, error))?,

@@ -17,7 +17,8 @@ use super::target::{Call, CallResult, FinalReadLevel, Target};
 use crate::cluster::Cluster;
 use crate::error::LabError;
 use crate::foreign::{
-    ClientPool, ForeignStore, Monitor, ReadPromise, Response, UNWRITTEN_KEY, WritePromise,
+    BACKOFF, ClientPool, FINAL_READ_ATTEMPTS, ForeignStore, Monitor, ReadPromise, Response,
+    UNWRITTEN_KEY, WritePromise,
 };
 use crate::hosts::Hosts;
 use crate::node::Node;
@@ -186,7 +187,14 @@ impl Target for Adapter {
         _level: FinalReadLevel,
     ) -> Result<Vec<i64>, String> {
         let readers = &self.clients[node - 1][0];
-        let response = readers.call("read", self.key_number(key), Json::Null).await;
+        let key = self.key_number(key);
+        for _ in 1..FINAL_READ_ATTEMPTS {
+            if let Response::Ok(read) = readers.call("read", key, Json::Null).await {
+                return Ok(values(&read));
+            }
+            tokio::time::sleep(BACKOFF).await;
+        }
+        let response = readers.call("read", key, Json::Null).await;
         Ok(values(&response.into_result()?))
     }
 

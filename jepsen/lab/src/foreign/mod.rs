@@ -10,6 +10,7 @@ mod program;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use tokio::process::Command;
 
@@ -24,6 +25,12 @@ pub(crate) use monitor::{Monitor, UNWRITTEN_KEY};
 pub(crate) use pool::ClientPool;
 use program::Program;
 pub(crate) use program::Response;
+
+/// The pause after a call that was not served. Without it, quick refusals during an election would outnumber
+/// all other calls.
+pub(crate) const BACKOFF: Duration = Duration::from_millis(200);
+/// Maximum attempts of a read after recovery. A store may hold another election when its old leader returns.
+pub(crate) const FINAL_READ_ATTEMPTS: usize = 5;
 
 /// A third-party store, and the levels at which its clients call it.
 #[derive(Clone, Debug)]

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Mutex;
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
 use futures::future::join_all;
@@ -11,9 +11,9 @@ use quorate_jepsen::{Model, Options};
 use serde_json::{Value as Json, json};
 
 use super::keys::Keys;
-use super::{Workload, WorkloadKind, append, bank, counter};
+use super::{Workload, WorkloadKind, WriteAudit, append, bank, counter};
 use crate::caller::{Caller, Came, Invocation, LastRead};
-use crate::foreign::{ClientPool, ForeignStore, Response};
+use crate::foreign::{BACKOFF, ClientPool, FINAL_READ_ATTEMPTS, ForeignStore, Response};
 
 /// The workloads that the adapter protocol covers.
 pub(super) const SUPPORTED: [WorkloadKind; 5] = [
@@ -27,9 +27,6 @@ pub(super) const SUPPORTED: [WorkloadKind; 5] = [
 const ONLY_KEY: i64 = 0;
 /// Registers from this key on are written once, so that no later write can hide a loss.
 const FIRST_WRITE_ONCE_KEY: i64 = 1_000_000_000;
-/// The pause after a call that was not served. Without it, quick refusals during an election would outnumber
-/// all other calls.
-const BACKOFF: Duration = Duration::from_millis(200);
 
 /// One of the [`SUPPORTED`] workloads.
 pub(super) struct Foreign {
@@ -39,6 +36,8 @@ pub(super) struct Foreign {
     keys: Keys,
     /// The acknowledged write-once keys that have not had a final read.
     unread: Mutex<Vec<i64>>,
+    /// How many of them their final read did not find.
+    lost: AtomicUsize,
     /// The run's output directory.
     dir: PathBuf,
     /// One client process per caller.
@@ -60,6 +59,7 @@ impl Foreign {
             keys: Keys::new(4, 150),
             clients: Mutex::default(),
             unread: Mutex::default(),
+            lost: AtomicUsize::new(0),
         }
     }
 
@@ -114,6 +114,21 @@ impl Foreign {
             tokio::time::sleep(BACKOFF).await;
         }
         result
+    }
+
+    async fn final_read(
+        &self,
+        caller: &mut Caller,
+        f: &'static str,
+        key: Option<i64>,
+        value: Json,
+    ) -> Option<Json> {
+        for _ in 0..FINAL_READ_ATTEMPTS {
+            if let Some(result) = self.call(caller, f, key, value.clone()).await {
+                return Some(result);
+            }
+        }
+        None
     }
 
     fn add_unread(&self, key: i64) {
@@ -212,21 +227,35 @@ impl Workload for Foreign {
         match self.kind {
             WorkloadKind::Register => {
                 for key in self.keys.used() {
-                    self.call(caller, "read", Some(key), Json::Null).await;
+                    self.final_read(caller, "read", Some(key), Json::Null).await;
                 }
                 while let Some(key) = self.take_unread() {
-                    self.call(caller, "read", Some(key), Json::Null).await;
+                    match self.final_read(caller, "read", Some(key), Json::Null).await {
+                        Some(Json::Null) => {
+                            self.lost.fetch_add(1, Ordering::Relaxed);
+                        }
+                        Some(_) => {}
+                        // The callers of the other nodes may still read it.
+                        None => return self.add_unread(key),
+                    }
                 }
             }
             WorkloadKind::Append => {
                 for steps in append::final_reads(&self.keys) {
-                    self.call(caller, "txn", None, append::invoked(&steps))
+                    self.final_read(caller, "txn", None, append::invoked(&steps))
                         .await;
                 }
             }
             _ => {
-                self.call(caller, "read", None, Json::Null).await;
+                self.final_read(caller, "read", None, Json::Null).await;
             }
+        }
+    }
+
+    fn write_audit(&self) -> WriteAudit {
+        WriteAudit {
+            lost: self.lost.load(Ordering::Relaxed),
+            unread: self.unread.lock().expect("lock is not poisoned").len(),
         }
     }
 

@@ -531,6 +531,15 @@ fn requested_level(options: &PlanOptions) -> Result<Option<Level>, LabError> {
     }
 }
 
+/// Counts of acknowledged writes after the final reads.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct WriteAudit {
+    /// Their key was absent.
+    pub(crate) lost: usize,
+    /// Their key could not be read.
+    pub(crate) unread: usize,
+}
+
 /// The operations that clients run.
 #[async_trait]
 pub(crate) trait Workload: Send + Sync {
@@ -554,6 +563,11 @@ pub(crate) trait Workload: Send + Sync {
 
     /// Makes one caller's final reads at its node, after the cluster has recovered.
     async fn finish(&self, _caller: &mut Caller) {}
+
+    /// What became of the writes that have a key of their own.
+    fn write_audit(&self) -> WriteAudit {
+        WriteAudit::default()
+    }
 
     /// Violations that the workload detected itself, because the history cannot show them.
     fn breaches(&self) -> Vec<String> {
