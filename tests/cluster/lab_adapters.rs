@@ -138,6 +138,7 @@ fn writes_that_the_final_reads_do_not_find_are_counted() {
 fn check_names_the_failed_step_and_shows_standard_error() {
     for (hook, levels, expected) in [
         ("", "", "FAILED  register: cas"),
+        ("leader=0", "", "from 1 to 3, got 0"),
         (
             "case $call in *write*) echo no such table >&2; exit;; esac",
             "",

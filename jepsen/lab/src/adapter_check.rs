@@ -184,6 +184,20 @@ impl Steps<'_> {
         let monitor = cluster.monitor().expect("the store is not Quorate");
         // Not every store accepts writes at its other nodes.
         let leader = monitor.leader().await;
+        if leader.is_none() {
+            let client = self.client(store, WorkloadKind::Register, 1);
+            let nodes: Vec<Json> = cluster.ids().into_iter().map(Json::from).collect();
+            if let Response::Ok(value) = client.call("leader", UNWRITTEN_KEY, Json::Null).await
+                && !value.is_null()
+                && !nodes.contains(&value)
+            {
+                let problem = format!(
+                    "expected a node number from 1 to {}, got {value}",
+                    nodes.len()
+                );
+                return self.record("leader", Err(problem));
+            }
+        }
         let home = leader.unwrap_or(1);
         let mut key = 0;
         for (workload, script) in scripts {
@@ -289,7 +303,14 @@ impl Steps<'_> {
             let result = self
                 .exchange(&client, key, &read(value.clone()), timeout)
                 .await;
-            result.map_err(|problem| format!("calling node {node}: {problem}"))?;
+            result.map_err(|problem| {
+                let mut log = logs::tail(&self.options.dir, &format!("node-{node}.log"));
+                // The report of an exit already quotes it.
+                if problem.ends_with(&log) {
+                    log.clear();
+                }
+                format!("calling node {node}: {problem}{log}")
+            })?;
         }
         Ok(())
     }
