@@ -123,7 +123,8 @@ async fn wait_for_convergence(
             // Pause once, so that receivers can process the data before replicas are first compared.
             Ok(false) => {
                 is_delivered = true;
-                "in-flight data has only just arrived".to_owned()
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
             }
             Err(problem) => problem,
         };

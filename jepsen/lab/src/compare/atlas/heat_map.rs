@@ -248,6 +248,11 @@ pub(super) fn render(atlas: &Atlas, metric: &Metric, has_tooltips: bool) -> Stri
     };
     canvas.legend(metric);
     let y = cells.chunks(columns).fold(LEGEND_HEIGHT, |y, band| {
+        let mut rows = rows.clone();
+        rows.retain(|row| {
+            band.iter()
+                .any(|cell| !atlas.streams(*row, &cell.name).is_empty())
+        });
         canvas.band(atlas, metric, &rows, band, y)
     });
     let paths = GRADE_CLASSES.iter().zip(&canvas.grades);

@@ -112,7 +112,7 @@ async fn warm_up(
                 return Ok(nodes);
             }
         }
-        if begin.elapsed() > WARM_UP_TIMEOUT {
+        if begin.elapsed() > WARM_UP_TIMEOUT + plan.base.options.failover_time() {
             return Err(LabError::NotReady {
                 waited_seconds: begin.elapsed().as_secs(),
                 problem: problem.unwrap_or_else(|| "no leader is known".to_owned()),

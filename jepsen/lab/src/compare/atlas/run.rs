@@ -50,18 +50,28 @@ pub async fn run_atlas(
         all.push(measurement);
     };
     let stop = stop.shared();
-    let queues: Vec<_> = plan
+    let mut results = Vec::new();
+    // An adapter runs alone, because its processes could take the CPU from the other stores.
+    let is_built_in = |store: &StorePlan| store.base.options.adapter.is_none();
+    for stores in plan
         .stores
-        .iter()
-        .map(|store| RefCell::new(store.cells.iter()))
-        .collect();
-    let mut workers = Vec::new();
-    for (store, queue) in plan.stores.iter().zip(&queues) {
-        workers.extend(
-            (0..plan.options.jobs).map(|_| work(plan, store, queue, &record, stop.clone())),
-        );
+        .chunk_by(|one, next| is_built_in(one) && is_built_in(next))
+    {
+        if stop.peek().is_some() {
+            break;
+        }
+        let queues: Vec<_> = stores
+            .iter()
+            .map(|store| RefCell::new(store.cells.iter()))
+            .collect();
+        let mut workers = Vec::new();
+        for (store, queue) in stores.iter().zip(&queues) {
+            workers.extend(
+                (0..plan.options.jobs).map(|_| work(plan, store, queue, &record, stop.clone())),
+            );
+        }
+        results.extend(futures::future::join_all(workers).await);
     }
-    let results = futures::future::join_all(workers).await;
     let errors = results.into_iter().filter_map(Result::err);
     let mut inconclusive: Vec<String> = errors.map(|error| chain(&error)).collect();
     let mut measurements = measurements.into_inner();
