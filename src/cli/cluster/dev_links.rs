@@ -84,7 +84,7 @@ pub(super) async fn run(
         LinkCommand::Delay { delay, groups } => (
             groups,
             None,
-            Some(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
+            Some(u64::try_from(delay.as_micros().div_ceil(1000)).unwrap_or(u64::MAX)),
         ),
         LinkCommand::Heal { groups } => (groups, Some(false), Some(0)),
     };
