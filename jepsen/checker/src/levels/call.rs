@@ -196,6 +196,11 @@ impl Call {
             || self.is_linearizable() && self.period.health == Health::Healthy
     }
 
+    /// An index query without a snapshot may miss a key whose term changes, or return it twice.
+    pub(super) fn is_atomic(&self) -> bool {
+        self.operation != "query" || self.log_revision().is_some()
+    }
+
     /// The call's position in the log, if the log alone served it.
     pub(super) fn log_revision(&self) -> Option<u64> {
         let is_from_log = matches!(

@@ -2,9 +2,11 @@
 //! times, and when the test harness injected faults. It does not know dots, replicas or ranges.
 //!
 //! `guarantee` decides which writes a call must see. `values` applies that to each key, `watches`
-//! checks watches, and `service` checks failures. `quorate-levels` has the workload.
+//! checks watches, and `service` checks failures. These rules prove violations; `execution` proves that the
+//! reads of a key also agree with each other. `quorate-levels` has the workload.
 
 mod call;
+mod execution;
 mod guarantee;
 mod service;
 #[cfg(test)]
@@ -22,9 +24,25 @@ pub use guarantee::{Guarantee, Violation};
 use crate::budget::{Budget, LimitExceeded};
 use crate::checker::{Checker, ModelMismatch};
 use crate::history::Operation;
-use crate::report::{Finding, Location, Report};
+use crate::report::{Finding, Location, Report, Verdict};
 use crate::value::Value;
 use values::KeyHistory;
+
+fn by_key(calls: &[Call]) -> BTreeMap<&str, KeyHistory<'_>> {
+    let mut keys: BTreeMap<&str, KeyHistory<'_>> = BTreeMap::new();
+    for call in calls {
+        for write in &call.writes {
+            keys.entry(&write.key)
+                .or_default()
+                .writes
+                .push((call, write));
+        }
+        for read in &call.reads {
+            keys.entry(&read.key).or_default().reads.push((call, read));
+        }
+    }
+    keys
+}
 
 /// Returns the violations in a history, in the order in which they were exposed.
 ///
@@ -35,19 +53,9 @@ pub fn violations<'a>(
     calls: &'a [Call],
     budget: &mut Budget<'_>,
 ) -> Result<Vec<Violation<'a>>, LimitExceeded> {
-    let mut keys: BTreeMap<&str, KeyHistory<'a>> = BTreeMap::new();
     let mut found = Vec::new();
     for call in calls {
         budget.check_deadline()?;
-        for write in &call.writes {
-            keys.entry(&write.key)
-                .or_default()
-                .writes
-                .push((call, write));
-        }
-        for read in &call.reads {
-            keys.entry(&read.key).or_default().reads.push((call, read));
-        }
         found.extend(service::check(call, calls));
         found.extend(
             call.feed
@@ -55,7 +63,7 @@ pub fn violations<'a>(
                 .and_then(|feed| watches::check(call, feed, calls)),
         );
     }
-    for history in keys.values() {
+    for history in by_key(calls).values() {
         budget.check_deadline()?;
         found.extend(history.check());
     }
@@ -112,6 +120,20 @@ impl Checker for Levels {
                 .steps(calls.iter().map(ToString::to_string).collect())
                 .citing(calls.iter().map(|call| self.locations[&call.start_ns]));
             report.invalid(finding);
+        }
+        for (key, history) in by_key(&self.calls) {
+            if report.verdict != Verdict::Valid {
+                break;
+            }
+            match execution::is_found(&history, budget) {
+                Ok(true) => {}
+                Ok(false) => {
+                    let reason =
+                        format!("{key}: no execution was found that explains all reads together");
+                    return report.inconclusive(&reason);
+                }
+                Err(limit) => report.unknown(limit),
+            }
         }
         report
     }

@@ -13,20 +13,20 @@ use super::guarantee::{Guarantee, Violation, continues, sees_write};
 const TIMESTAMP_ERROR_NS: u64 = 2_000_000;
 
 /// A write that may have taken effect.
-struct Version<'a> {
-    call: &'a Call,
-    write: &'a Write,
+pub(super) struct Version<'a> {
+    pub(super) call: &'a Call,
+    pub(super) write: &'a Write,
     /// The calls that returned its value.
     readers: Vec<&'a Call>,
 }
 
 impl Version<'_> {
-    fn is_in(&self, values: &[i64]) -> bool {
+    pub(super) fn is_in(&self, values: &[i64]) -> bool {
         self.write.value.is_some_and(|it| values.contains(&it))
     }
 
     /// The guarantee by which `later` sees this write, directly or through an earlier read.
-    fn visible_to(&self, later: &Call) -> Option<Guarantee> {
+    pub(super) fn visible_to(&self, later: &Call) -> Option<Guarantee> {
         if ptr::eq(self.call, later) {
             return None;
         }
@@ -46,7 +46,7 @@ impl Version<'_> {
     }
 
     /// The guarantee by which this write replaces `old`, if there is one.
-    fn must_replace(&self, old: &Self) -> Option<Guarantee> {
+    pub(super) fn must_replace(&self, old: &Self) -> Option<Guarantee> {
         let guarantee = match &self.write.replaces {
             Replaces::All => old.visible_to(self.call),
             Replaces::Only(values) => old.visible_to(self.call).filter(|_| old.is_in(values)),
@@ -58,7 +58,7 @@ impl Version<'_> {
         (old.call.applies_once() || sees_all_copies).then_some(guarantee)
     }
 
-    fn may_replace(&self, old: &Self) -> bool {
+    pub(super) fn may_replace(&self, old: &Self) -> bool {
         let is_in_scope = match &self.write.replaces {
             Replaces::All => true,
             Replaces::Only(values) => old.is_in(values),
@@ -100,10 +100,7 @@ pub(super) struct KeyHistory<'a> {
 impl<'a> KeyHistory<'a> {
     /// Returns the first violation of each guarantee. Later ones usually have the same cause.
     pub(super) fn check(&self) -> Vec<Violation<'a>> {
-        let writes = self.writes.iter().filter(|(call, _)| call.may_apply());
-        let versions: Vec<_> = writes
-            .map(|(call, write)| self.version(call, write))
-            .collect();
+        let versions = self.versions();
         let mut violations: Vec<Violation<'a>> = Vec::new();
         for &(call, read) in &self.reads {
             let versions = versions
@@ -134,6 +131,13 @@ impl<'a> KeyHistory<'a> {
         violations
     }
 
+    pub(super) fn versions(&self) -> Vec<Version<'a>> {
+        let writes = self.writes.iter().filter(|(call, _)| call.may_apply());
+        writes
+            .map(|(call, write)| self.version(call, write))
+            .collect()
+    }
+
     fn version(&self, call: &'a Call, write: &'a Write) -> Version<'a> {
         let has_value = |read: &Read| write.value.is_some_and(|it| read.values.contains(&it));
         let readers = self.reads.iter().filter(|(_, read)| has_value(read));
@@ -155,11 +159,6 @@ struct Response<'a, 'v> {
 impl<'a> Response<'a, '_> {
     fn shows(&self, version: &Version<'_>) -> bool {
         version.is_in(&self.read.values)
-    }
-
-    /// An index query without a snapshot may miss a key whose term changes, or return it twice.
-    fn is_atomic(&self) -> bool {
-        self.call.operation != "query" || self.call.log_revision().is_some()
     }
 
     fn unwritten_value(&self) -> Option<Violation<'a>> {
@@ -189,7 +188,7 @@ impl<'a> Response<'a, '_> {
         let mut pairs = shown.flat_map(|old| self.versions.iter().map(move |new| (old, new)));
         pairs.find_map(|(old, new)| {
             let replaced = new.must_replace(old)?;
-            let guarantee = if self.shows(new) && self.is_atomic() {
+            let guarantee = if self.shows(new) && self.call.is_atomic() {
                 replaced
             } else {
                 match new.visible_to(self.call)? {
@@ -218,7 +217,7 @@ impl<'a> Response<'a, '_> {
             .filter(|it| !ptr::eq(it.call, self.call));
         let (mut explained, mut rest): (Vec<_>, Vec<_>) =
             others.partition(|it| it.write.value.is_none() || self.shows(it));
-        if self.read.has_more || !self.is_atomic() {
+        if self.read.has_more || !self.call.is_atomic() {
             explained.extend(rest.iter().copied());
         }
         while let Some(new) = explained.pop() {

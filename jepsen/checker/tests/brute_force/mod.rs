@@ -5,6 +5,7 @@
 //! and `QUORATE_BRUTE_FORCE_SEED` runs only that seed.
 
 mod isolation;
+mod levels;
 mod objects;
 mod recording;
 mod registers;
