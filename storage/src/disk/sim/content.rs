@@ -3,9 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use quorate_types::rng::SeededRng;
 
 use super::capacity::Allocation;
+use super::sparse::SparseBytes;
 
 /// The unit that a disk writes atomically, in bytes.
 pub(super) const SECTOR_BYTES: usize = 512;
@@ -13,23 +15,13 @@ pub(super) const SECTOR_BYTES: usize = 512;
 /// An unsynced change to a file.
 #[derive(Clone, Debug)]
 enum FileChange {
-    Write { offset: usize, data: Vec<u8> },
+    Write { offset: usize, data: Bytes },
     SetLen(usize),
 }
 
 impl FileChange {
-    fn apply(&self, bytes: &mut Vec<u8>) {
-        match self {
-            Self::Write { offset, data } => {
-                let end = offset + data.len();
-                if bytes.len() < end {
-                    resize(bytes, end);
-                }
-                bytes[*offset..end].copy_from_slice(data);
-            }
-            Self::SetLen(len) => resize(bytes, *len),
-        }
-    }
+    fn apply(&self, bytes: &mut SparseBytes) {
+match self { Self::Write { offset, data } => bytes.write(*offset, data), Self::SetLen(len) => bytes.resize(*len), } }
 
     /// Length of a file of `len` bytes after this change.
     fn len_after(&self, len: usize) -> usize {
@@ -69,17 +61,10 @@ impl FileChange {
     }
 }
 
-/// Truncates, or extends with zeros. In a debug build, `Vec::resize` writes one byte at a time.
-fn resize(bytes: &mut Vec<u8>, len: usize) {
-    bytes.truncate(len);
-    bytes.append(&mut vec![0; len - bytes.len()]);
-}
-
 /// A file's bytes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Content {
-    live: Vec<u8>,
-    durable: Vec<u8>,
+    live: SparseBytes, durable: SparseBytes,
     unsynced: Vec<FileChange>,
     /// Synced changes that are lost once later ones are synced.
     withheld: Vec<FileChange>,
@@ -87,7 +72,7 @@ pub(super) struct Content {
 }
 
 impl Content {
-    pub(super) fn live(&self) -> &[u8] {
+    pub(super) fn live(&self) -> &SparseBytes {
         &self.live
     }
 
@@ -96,7 +81,7 @@ impl Content {
         if offset < end {
             self.change(FileChange::Write {
                 offset,
-                data: vec![0; end - offset],
+                data: vec![0; end - offset].into(),
             });
             self.allocation.free(bytes);
         }
@@ -106,7 +91,7 @@ impl Content {
         self.allocation.allocate(offset..offset + data.len());
         self.change(FileChange::Write {
             offset,
-            data: data.to_vec(),
+            data: Bytes::copy_from_slice(data),
         });
     }
 
@@ -123,7 +108,7 @@ impl Content {
     /// Acts like a sync, unless later changes are synced before the power fails. These are then lost.
     pub(super) fn withhold_unsynced(&mut self) {
         self.withheld = std::mem::take(&mut self.unsynced);
-        resize(&mut self.durable, self.live.len());
+        self.durable.resize(self.live.len());
     }
 
     pub(super) fn sync(&mut self) {
@@ -139,14 +124,13 @@ impl Content {
     /// makes them durable. The length is kept, because the file system journals it.
     pub(super) fn lose_unsynced(&mut self) {
         self.unsynced.clear();
-        self.durable.resize(self.live.len(), 0);
+        self.durable.resize(self.live.len());
     }
 
     /// Flips a bit in both the visible and the durable state.
     pub(super) fn flip_bit(&mut self, offset: usize, bit: u8) {
         for bytes in [&mut self.live, &mut self.durable] {
-            if let Some(byte) = bytes.get_mut(offset) {
-                *byte ^= 1 << (bit % 8);
+            if offset < bytes.len() { bytes.edit_page(offset, |tail| tail[0] ^= 1 << (bit % 8));
             }
         }
     }
@@ -181,7 +165,7 @@ impl Content {
         }
         let lost_percent = rng.below(101);
         let mut bytes = std::mem::take(&mut self.durable);
-        resize(&mut bytes, end.next_multiple_of(SECTOR_BYTES));
+        bytes.resize(end.next_multiple_of(SECTOR_BYTES));
         for (sector, changes) in touched {
             let kept = if rng.percent(lost_percent) {
                 rng.below(changes.len() as u64) as usize
@@ -190,11 +174,11 @@ impl Content {
             };
             let start = sector * SECTOR_BYTES;
             for number in &changes[..kept] {
-                let slice = &mut bytes[start..start + SECTOR_BYTES];
-                self.unsynced[*number].apply_to_sector(slice, start);
+                let change = &self.unsynced[*number];
+bytes.edit_page(start, |tail| change.apply_to_sector(&mut tail[..SECTOR_BYTES], start));
             }
         }
-        bytes.resize(lens[rng.below(lens.len() as u64) as usize], 0);
+        bytes.resize(lens[rng.below(lens.len() as u64) as usize]);
         self.durable = bytes;
     }
 }

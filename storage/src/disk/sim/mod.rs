@@ -7,6 +7,7 @@
 
 mod capacity;
 mod content;
+mod sparse;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -643,15 +644,11 @@ impl DiskFile for SimFile {
         self.disk
             .state()?
             .check_file_faults(Operation::Read, self)?;
-        let start = position(offset)?;
-        let content = self.content()?;
-        let end = start.checked_add(buffer.len());
-        let found = end.and_then(|end| content.live().get(start..end));
-        buffer.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
-        Ok(())
-    }
+        let read = self.content()?.live().read(buffer, position(offset)?);
+read.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+}
 
-    fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
+fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
         self.check_writable()?;
         let mut state = self.disk.state()?;
         let start = position(offset)?;
