@@ -1,7 +1,8 @@
 //! The number of voters of the meta range.
 //!
 //! It grows to three and to five with the cluster, but stays at three if five would not survive what a
-//! keyspace must survive. If no node can take a drained node's voter, that voter is removed.
+//! keyspace must survive. If no node can take a drained node's voter, that voter is removed. So is a dead
+//! node's, down to three.
 
 use quorate_proto::internal as wire;
 use quorate_types::{NodeId, RangeId};
@@ -12,7 +13,7 @@ use crate::catalog::version::{REPLICATION_VERSION, SCALE_DOWN_VERSION, version_o
 /// Setting, used before [`REPLICATION_VERSION`]: the number of voters before the first was removed.
 const SETTING_WANTED: &str = "meta-voters-wanted";
 /// The numbers of voters that survive the loss of one node, and of two.
-const VOTERS_FEW: usize = 3;
+pub(crate) const VOTERS_FEW: usize = 3;
 const VOTERS_MAX: usize = 5;
 
 impl CatalogView {

@@ -7,6 +7,7 @@ use quorate_types::{NodeId, RangeId};
 use super::{Placement, PlannedMove, all_ranges, can_rebalance, is_busy};
 use crate::catalog::CatalogView;
 use crate::catalog::dead_nodes::may_skip_fill;
+use crate::catalog::meta_voters::VOTERS_FEW;
 use crate::catalog::moves::{NO_NODE, is_pending};
 use crate::catalog::version::REPLICATION_VERSION;
 
@@ -73,7 +74,9 @@ impl Placement<'_> {
             return None;
         }
         let is_draining = view.node(from).is_some_and(|node| node.draining);
-        let to = if view.has_surplus(range) || is_draining && view.can_remove_replica(range, from) {
+        // A dead voter that no node can replace only makes the majority larger.
+let may_shrink = is_draining || holders.len() > VOTERS_FEW;
+let to = if view.has_surplus(range) || may_shrink && view.can_remove_replica(range, from) {
             self.can_start_move(from).then_some(NO_NODE)?
         } else {
             self.best_target(range, from, is_alive)?
