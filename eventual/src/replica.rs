@@ -576,7 +576,7 @@ impl Replica {
         }
         let mut entries = Vec::new();
         if let Some((key, record)) = seed {
-            self.write_seed(state, key, &record, &mut entries);
+            self.write_seed(state, key, &record, &changes, &mut entries);
         }
         self.write_step(state, step, changes, &mut entries);
         Ok(entries)

@@ -266,8 +266,7 @@ const fn reason_hint(reason: Reason) -> Option<&'static str> {
         }
         Reason::SchemaViolated => Some("`quorate config schema show PREFIX` shows the schema"),
         Reason::DiskFull => Some(
-            "`quorate ranges` shows the sizes; deleted keys keep their space for the keyspace's --history; \
-             in a mixed keyspace, delete at level linearizable",
+            "`quorate ranges` shows the sizes; deleted keys keep their space for the keyspace's --history",
         ),
         Reason::QuotaExceeded => Some(
             "delete data, or raise the quota: for a prefix with `quorate config quota set`, for a keyspace with \

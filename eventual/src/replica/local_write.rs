@@ -55,7 +55,7 @@ impl Replica {
         let (index, mut changes) = (state.index + 1 + u64::from(before.is_seed()), Vec::new());
         let after = self.accept(state, key, &before, &deltas, index, &mut changes);
         if before.is_seed() && after.is_some() {
-            self.write_seed(state, key.clone(), &before.record, &mut entries);
+            self.write_seed(state, key.clone(), &before.record, &changes, &mut entries);
         }
         let encoded: Vec<Bytes> = deltas.iter().map(Delta::encode).collect();
         let step = Step::Accept {

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_storage::engine::ScanRequest;
+use quorate_storage::engine::{Change, ScanRequest};
 use quorate_storage::log::LogEntry;
 use quorate_types::causal::{Dot, Dots, KeyState, Record, overlay};
 use quorate_types::planted::{Bug, is_planted};
@@ -449,14 +449,20 @@ impl Replica {
 
     /// Adds the WAL entry of a seeded row to `entries`, for replay. The step that changes the key must follow
     /// under the same lock: it writes the row to the table, and updates the tree and the overlay.
-    pub(super) fn write_seed(
+    ///
+/// If the step's `changes` leave the key without values, the entry omits them, so that a delete needs no space.
+/// A crash between the two entries then keeps the effect of the delete, like a repair from a replica that has it.
+pub(super) fn write_seed(
         &self,
         state: &mut State,
         key: Bytes,
-        record: &Record,
-        entries: &mut Vec<LogEntry>,
-    ) {
-        let record = record.encode();
+        record: &Record, changes: &[Change], entries: &mut Vec<LogEntry>, ) {
+let row = self.rows.record(&key);
+let is_deleted = changes.iter().any(|change| match change {
+Change::Put { key, version, .. } if *key == row => Record::decode(&version.value).is_ok_and(|after| after.live().len() == 0),
+Change::Put { .. } | Change::Delete { .. } => false,
+});
+let record = if is_deleted { record.without_values().encode() } else { record.encode() };
         self.write_step(state, &Step::Seed { key, record }, Vec::new(), entries);
     }
 }

@@ -308,11 +308,11 @@ impl Gateway {
         context: &Context,
     ) -> Result<(), GatewayError> {
         let bytes = request.key.len() + request.update.value_bytes();
-        // An overlay copies a key's committed value to the WAL, even to delete it.
+        // An overlay copies a key's committed value to the WAL, even to remove a part of it.
         let seeds_overlay = || {
             let catalog = self.node().catalog();
             let mode = catalog.range(request.range).map(|(it, _)| it.options.mode);
-            request.strong.is_empty() && mode == Some(Mode::Mixed)
+            request.strong.is_empty() && mode == Some(Mode::Mixed) && request.update != Update::Delete
         };
         if quorate_raft::update_adds_data(&request.update) || seeds_overlay() {
             self.node()

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use openraft::EntryPayload;
 use prost::Message;
 use quorate_proto::internal as wire;
@@ -12,7 +13,7 @@ use quorate_proto::internal::command::Operation;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::internal::eventual_request::Request;
 use quorate_storage::engine::SPACE_FACTOR;
-use quorate_types::causal::Delta;
+use quorate_types::causal::{Delta, KeyState};
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
@@ -79,7 +80,7 @@ impl Inner {
                     let mut deltas = stores.stores.iter().flat_map(|store| &store.deltas);
                     intake.try_take(stores.encoded_len())
                         || deltas
-                            .all(|delta| Delta::decode(delta).is_ok_and(|it| it.value.is_none()))
+                            .all(is_removal)
                 }
                 Some(Request::HandOver(_) | Request::Join(_) | Request::Chunk(_)) => {
                     intake.try_take(request.encoded_len())
@@ -141,7 +142,12 @@ fn has_data(entry: &wire::Entry) -> bool {
         return false;
     };
     let operation = command.decode().ok().and_then(|command| command.operation);
-    operation.is_some_and(|it| {
-        adds_data(&it) || matches!(it, Operation::Absorb(_) | Operation::Tentative(_))
-    })
+    let is_deleted = |state: &Bytes| KeyState::decode(state).is_ok_and(|it| it.live().len() == 0);
+match operation {
+Some(Operation::Absorb(absorb)) => !absorb.items.iter().all(|it| is_deleted(&it.state)),
+Some(Operation::Tentative(write)) => !write.deltas.iter().all(is_removal),
+other => other.as_ref().is_some_and(adds_data),
 }
+}
+
+fn is_removal(delta: &Bytes) -> bool { Delta::decode(delta).is_ok_and(|it| it.value.is_none()) }

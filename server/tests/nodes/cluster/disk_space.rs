@@ -112,23 +112,8 @@ fn fill_and_recover(mode: &str, level: &str) {
         assert_eq!(split.is_err(), mode == "eventual", "{split:?}");
         sleep(Duration::from_secs(3)).await;
 
-        let mut delete_level = level;
-        if mode == "mixed" {
-            for (key, prefix) in [("key/", true), ("key/0000", false)] {
-                let request = Request::Delete(v1::DeleteRequest {
-                    keyspace: "bulk".to_owned(),
-                    key: key.into(),
-                    prefix,
-                    consistency: crate::cluster::world::level(level),
-                    ..Default::default()
-                });
-                let error = world.request(0, request).await.unwrap_err();
-                assert_eq!(error.reason(), Some(Reason::DiskFull), "{error}");
-            }
-            delete_level = "linearizable";
-        }
         assert_eq!(
-            delete_prefix(&world, "bulk", "key/", delete_level).await,
+            delete_prefix(&world, "bulk", "key/", level).await,
             keys
         );
         sleep(Duration::from_secs(20)).await;
