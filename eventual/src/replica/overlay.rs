@@ -23,6 +23,8 @@ use crate::replica::tree::Sum;
 
 /// Bytes of the states that one entry absorbs; the key that crosses it is the last.
 const ABSORB_BYTES_MAX: usize = 512 << 10;
+/// A smaller value is absorbed again, which costs less than a read of the committed state.
+const OMITTED_PAYLOAD_BYTES_MIN: usize = 128;
 /// Most rows examined or trimmed before yielding.
 const TRIM_ROWS_MAX: usize = 1_024;
 /// Most bytes of rows examined at once. While the log lags, these reads are wasted in every round and every
@@ -533,7 +535,9 @@ impl Replica {
             return Ok(None);
         };
         let (mut items, mut since) = (Vec::new(), Vec::new());
-        let mut bytes = 0;
+        let log = self.committed_state.as_ref();
+let (in_log, _) = log.and_then(|log| log.taken_in(self.range)).unwrap_or_default();
+let mut bytes = 0;
         while items.len() < keys_max && bytes < ABSORB_BYTES_MAX {
             let Some((key, queued_at)) = state.overlay.absorb_queue.take_before(until) else {
                 break;
@@ -548,8 +552,11 @@ impl Replica {
                 }
             };
             if row.is_stored {
-                let encoded = row.record.state(&state.clock).encode();
-                bytes += key.len() + encoded.len();
+                let view = row.record.state(&state.clock);
+// Omitted payloads count too, because they are read under the lock.
+let read_bytes: usize = view.live().map(|(_, value)| value.payload.len()).sum();
+let encoded = self.omit_committed_payloads(&key, view, &in_log).encode();
+bytes += key.len() + encoded.len().max(read_bytes);
                 items.push((key, encoded));
                 since.push(queued_at);
             }
@@ -573,7 +580,21 @@ impl Replica {
         }))
     }
 
-    /// For a planted bug: trims rows before the log has them.
+    /// Empties the payloads that the log already has, such as those of quorum writes; its join ignores them.
+/// `in_log` is the log's clock, which selects the keys that are worth a read.
+fn omit_committed_payloads(&self, key: &[u8], view: KeyState, in_log: &Dots) -> KeyState {
+let known = view.live().filter(|(dot, _)| in_log.contains(*dot));
+let known_bytes: usize = known.map(|(_, value)| value.payload.len()).sum();
+if known_bytes < OMITTED_PAYLOAD_BYTES_MIN { return view; }
+let Ok((committed, _)) = self.committed(key) else { return view; };
+let live = view.live().cloned().map(|(dot, mut value)| {
+if committed.context().contains(dot) { value.payload = Bytes::new(); }
+(dot, value)
+});
+KeyState::new(live, view.context().clone())
+}
+
+/// For a planted bug: trims rows before the log has them.
     pub(crate) fn trim_prematurely(&self, items: &[(Bytes, Bytes)]) -> Result<(), EventualError> {
         let mut state = self.state.lock();
         let keys = items.iter().map(|(key, _)| key.clone()).collect();
