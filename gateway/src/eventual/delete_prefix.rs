@@ -1,10 +1,12 @@
-//! Deletes all keys with a prefix at an eventual level. A step scans one page of keys at that level, and deletes
-//! each key like a request of its own.
+//! Deletes all keys with a prefix at an eventual level.
+//!
+//! Each step deletes the page of keys that the previous step has listed, each key like a request of its own, and
+//! lists the next page. The token carries the page's bounds and size, so a retried step reports the same count.
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::v1;
-use quorate_types::{Mode, Revision, boxed_future};
+use quorate_types::{Revision, boxed_future};
 
 use crate::gateway::Gateway;
 use crate::request::consistency::EventualPlan;
@@ -26,8 +28,39 @@ fn for_scan(mut consistency: v1::Consistency) -> v1::Consistency {
     consistency
 }
 
+fn key_after(row: &v1::KeyValue) -> Bytes {
+    [&row.key[..], &[0]].concat().into()
+}
+
+/// The keys that a step deletes.
+struct ListedPage {
+    start: Bytes,
+    /// Exclusive.
+    end: Bytes,
+    /// The number of its keys that no step has reported yet.
+    count: u64,
+}
+
+impl ListedPage {
+    fn of(rows: &[v1::KeyValue]) -> Option<ListedPage> {
+        Some(ListedPage { start: rows.first()?.key.clone(), end: key_after(rows.last()?), count: rows.len() as u64 })
+    }
+
+    fn encode(&self) -> Bytes {
+        let [count, start_len] = [self.count, self.start.len() as u64].map(u64::to_be_bytes);
+        [&count[..], &start_len[..], &self.start[..], &self.end[..]].concat().into()
+    }
+
+    fn decode(mut bytes: Bytes) -> Option<ListedPage> {
+        let count = bytes.try_get_u64().ok()?;
+        let start_len = usize::try_from(bytes.try_get_u64().ok()?).ok()?;
+        let start = (start_len < bytes.len()).then(|| bytes.split_to(start_len))?;
+        Some(ListedPage { start, end: bytes, count })
+    }
+}
+
 impl Gateway {
-    /// Takes one step. If only some deletes fail, the next step starts at the first of them.
+    /// Takes one step. The first one only lists keys.
     #[boxed_future]
     pub(crate) async fn eventual_delete_prefix(
         &self,
@@ -36,104 +69,117 @@ impl Gateway {
         request: v1::DeleteRequest,
         context: Context,
     ) -> Result<v1::DeleteResponse, GatewayError> {
-        let fingerprint = Fingerprint::new(keyspace.id)
-            .bytes(&request.key)
-            .bytes(b"eventual")
-            .finish();
-        let mut start = Bytes::new();
-        if !request.page_token.is_empty() {
-            let token = PageToken::decode(
-                Kind::DeletePrefix,
-                self.cluster(),
-                fingerprint,
-                &request.page_token,
-            )?;
-            start = match token.bucket {
-                ENCRYPTED => self.decrypt_position(&token.key, context.deadline).await?,
-                _ => token.key,
-            };
-        }
-        // An overlay copies the deleted values to the WAL, so their size must limit and pace the steps.
-        let has_overlay = keyspace.options.mode == Mode::Mixed;
-        let scan = v1::ScanRequest {
-            keyspace: request.keyspace.clone(),
-            prefix: request.key,
+        let step = Step { gateway: self, keyspace, plan, request, context };
+        let Some(page) = step.decode_token().await? else {
+            return step.continue_at(Bytes::new(), v1::DeleteResponse::default()).await;
+        };
+        let found = step.list(page.start.clone(), page.end.clone()).await?;
+        step.delete(page, found).await.map_err(|error| GatewayError::Interrupted {
+            what: format!("some keys may have been deleted; repeat the request: {error}"),
+        })
+    }
+}
+
+/// One call of a prefix delete.
+struct Step<'a> {
+    gateway: &'a Gateway,
+    keyspace: &'a KeyspaceView,
+    plan: &'a EventualPlan,
+    request: v1::DeleteRequest,
+    context: Context,
+}
+
+impl Step<'_> {
+    /// The first keys with the prefix in an interval. Empty only if there are none.
+    async fn list(&self, start: Bytes, end: Bytes) -> Result<v1::ScanResponse, GatewayError> {
+        let mut scan = v1::ScanRequest {
+            keyspace: self.request.keyspace.clone(),
+            prefix: self.request.key.clone(),
             start,
+            end,
             limit: STEP_KEYS_MAX,
-            keys_only: !has_overlay,
-            consistency: request.consistency.clone().map(for_scan),
+            keys_only: true,
+            consistency: self.request.consistency.clone().map(for_scan),
             ..v1::ScanRequest::default()
         };
-        let page = self.scan(scan, context).await?;
-        let Some(last) = page.entries.last() else {
-            let receipt = page.receipt.map(|it| v1::Receipt {
-                level: plan.rung_to_wire(it.rung as usize),
-                ..it
-            });
-            return Ok(v1::DeleteResponse {
-                receipt,
-                ..v1::DeleteResponse::default()
-            });
-        };
-        if has_overlay {
-            let bytes = page.entries.iter().map(|row| row.value.len()).sum();
-            let range = keyspace.route(&last.key).0.id;
-            self.node()
-                .admit_data(range, bytes, context.deadline)
-                .await?;
-        }
-        let delete = |row: &v1::KeyValue| v1::Operation {
-            operation: Some(v1::operation::Operation::Delete(v1::operation::Delete {
-                key: row.key.clone(),
-            })),
-        };
-        // The request's ID is not used, because a retry of the step finds other keys.
-        let batch = v1::BatchRequest {
-            keyspace: request.keyspace,
-            operations: page.entries.iter().map(delete).collect(),
-            consistency: request.consistency,
-            request_id: None,
-        };
-        let interrupted = |error: GatewayError| GatewayError::Interrupted {
-            what: format!("some keys may have been deleted; repeat the request: {error}"),
-        };
-        let done = self
-            .eventual_batch(keyspace, &batch, context)
-            .await
-            .map_err(interrupted)?;
-        let next = match done
-            .results
-            .iter()
-            .position(|result| result.error.is_some())
-        {
-            Some(failed) => Some(page.entries[failed].key.clone()),
-            None => {
-                (!page.next_page_token.is_empty()).then(|| [&last.key[..], &[0]].concat().into())
+        loop {
+            let page = self.gateway.scan(scan.clone(), self.context).await?;
+            if !page.entries.is_empty() || page.next_page_token.is_empty() {
+                return Ok(page);
             }
-        };
-        let mut token = next.map(|key| PageToken {
-            fingerprint,
-            at: Revision::ZERO,
-            bucket: 0,
-            key,
-        });
-        if let Some(token) = token
-            .as_mut()
-            .filter(|_| self.node().catalog().access().is_enabled())
-        {
-            token.key = self
-                .encrypt_position(&token.key, context.deadline)
-                .await
-                .map_err(interrupted)?;
+            scan.page_token = page.next_page_token;
+        }
+    }
+
+    /// Deletes the keys that were `found` in `page`. If only some deletes fail, the next step starts at the first of them.
+    async fn delete(&self, page: ListedPage, found: v1::ScanResponse) -> Result<v1::DeleteResponse, GatewayError> {
+        let mut response = v1::DeleteResponse::default();
+        if let Some(last) = found.entries.last() {
+            let delete = |row: &v1::KeyValue| v1::Operation {
+                operation: Some(v1::operation::Operation::Delete(v1::operation::Delete { key: row.key.clone() })),
+            };
+            // The request's ID is not used, because a retry of the step finds fewer keys.
+            let batch = v1::BatchRequest {
+                keyspace: self.request.keyspace.clone(),
+                operations: found.entries.iter().map(delete).collect(),
+                consistency: self.request.consistency.clone(),
+                request_id: None,
+            };
+            let done = self.gateway.eventual_batch(self.keyspace, &batch, self.context).await?;
+            response.deleted = done.results.iter().filter(|it| it.found).count() as u64;
+            response.receipt = done.receipt;
+            let rest = match done.results.iter().position(|it| it.error.is_some()) {
+                Some(failed) => Some(found.entries[failed].key.clone()),
+                None => (!found.next_page_token.is_empty()).then(|| key_after(last)),
+            };
+            if let Some(start) = rest.filter(|start| *start < page.end) {
+                let count = page.count.saturating_sub(response.deleted);
+                response.next_page_token = self.encode_token(ListedPage { start, count, ..page }).await?;
+                return Ok(response);
+            }
+        }
+        response.deleted = response.deleted.max(page.count);
+        self.continue_at(page.end, response).await
+    }
+
+    /// Completes a response with the token of the page at `start`, if there is one.
+    async fn continue_at(&self, start: Bytes, mut response: v1::DeleteResponse) -> Result<v1::DeleteResponse, GatewayError> {
+        let next = self.list(start, Bytes::new()).await?;
+        if let Some(page) = ListedPage::of(&next.entries) {
+            response.next_page_token = self.encode_token(page).await?;
+        }
+        if response.receipt.is_none() {
+            response.receipt = next.receipt.map(|it| v1::Receipt { level: self.plan.rung_to_wire(it.rung as usize), ..it });
+        }
+        Ok(response)
+    }
+
+    fn fingerprint(&self) -> u64 {
+        Fingerprint::new(self.keyspace.id).bytes(&self.request.key).bytes(b"eventual").finish()
+    }
+
+    async fn encode_token(&self, page: ListedPage) -> Result<Bytes, GatewayError> {
+        let gateway = self.gateway;
+        let mut token = PageToken { fingerprint: self.fingerprint(), at: Revision::ZERO, bucket: 0, key: page.encode() };
+        if gateway.node().catalog().access().is_enabled() {
+            token.key = gateway.encrypt_position(&token.key, self.context.deadline).await?;
             token.bucket = ENCRYPTED;
         }
-        Ok(v1::DeleteResponse {
-            deleted: done.results.iter().filter(|result| result.found).count() as u64,
-            next_page_token: token.map_or_else(Bytes::new, |it| {
-                it.encode(Kind::DeletePrefix, self.cluster())
-            }),
-            receipt: done.receipt,
-            ..v1::DeleteResponse::default()
-        })
+        Ok(token.encode(Kind::DeletePrefix, gateway.cluster()))
+    }
+
+    /// `None` in the first step.
+    async fn decode_token(&self) -> Result<Option<ListedPage>, GatewayError> {
+        let (gateway, sealed) = (self.gateway, &self.request.page_token);
+        if sealed.is_empty() {
+            return Ok(None);
+        }
+        let token = PageToken::decode(Kind::DeletePrefix, gateway.cluster(), self.fingerprint(), sealed)?;
+        let encoded = match token.bucket {
+            ENCRYPTED => gateway.decrypt_position(&token.key, self.context.deadline).await?,
+            _ => token.key,
+        };
+        let problem = "malformed token";
+        ListedPage::decode(encoded).map(Some).ok_or(GatewayError::PageToken { problem })
     }
 }

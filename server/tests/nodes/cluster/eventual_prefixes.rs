@@ -23,7 +23,11 @@ pub async fn delete_prefix(
             page_token,
             ..v1::DeleteRequest::default()
         });
-        let Response::Delete(step) = world.request(node, request).await.unwrap() else {
+        if at == "eventual" && node == 1 {
+// An attempt whose response is lost.
+world.request(0, request.clone()).await.unwrap();
+}
+let Response::Delete(step) = world.request(node, request).await.unwrap() else {
             panic!("unexpected response");
         };
         (deleted, page_token) = (deleted + step.deleted, step.next_page_token);
