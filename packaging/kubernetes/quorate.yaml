@@ -177,7 +177,7 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet:
-              path: /readyz?caught-up
+              path: /readyz?caught-up&once
               port: http
               scheme: HTTPS
             periodSeconds: 5

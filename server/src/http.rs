@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::extract::{Extension, Request, State};
-use axum::http::{StatusCode, Uri};
+use axum::http::header::USER_AGENT;
+use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -45,8 +46,25 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 struct Shared {
     gateway: Gateway,
     metrics: PrometheusHandle,
-    /// Whether the node has caught up since it started. Once is enough: a busy node always lags a little.
+    /// Whether the node has caught up since it started.
     has_caught_up: Arc<AtomicBool>,
+}
+
+impl Shared {
+/// Checks that this node has caught up, and that the next one may be stopped. With `once`, it checks only that
+/// this node has caught up at some time, so that the failure of one node takes no other out of a load balancer.
+async fn check_caught_up(&self, once: bool) -> Result<(), String> {
+if once && self.has_caught_up.load(Ordering::Relaxed) { return Ok(()); }
+let node = self.gateway.node();
+if let Some(range) = node.find_lagging_range(Instant::now() + CATCH_UP_MAX).await {
+return Err(format!("the replica of range {range} has not caught up yet"));
+}
+self.has_caught_up.store(true, Ordering::Relaxed);
+if !once && let Some(range) = node.find_fragile_range() {
+return Err(format!("range {range} would have no majority if another node stopped; see `quorate status`"));
+}
+Ok(())
+}
 }
 
 /// The routes for metrics and health checks.
@@ -248,7 +266,7 @@ async fn show_health() -> &'static str {
     "ok\n"
 }
 
-async fn show_readiness(State(shared): State<Shared>, uri: Uri) -> (StatusCode, String) {
+async fn show_readiness(State(shared): State<Shared>, uri: Uri, headers: HeaderMap) -> (StatusCode, String) {
     let has_check = |check| {
         uri.query()
             .is_some_and(|query| query.split('&').any(|parameter| parameter == check))
@@ -257,22 +275,12 @@ async fn show_readiness(State(shared): State<Shared>, uri: Uri) -> (StatusCode, 
     if has_check("linearizable") {
         ready = ready.and_then(|()| shared.gateway.check_linearizable());
     }
-    if ready.is_ok() && has_check("caught-up") && !shared.has_caught_up.load(Ordering::Relaxed) {
-        match shared
-            .gateway
-            .node()
-            .find_lagging_range(Instant::now() + CATCH_UP_MAX)
-            .await
-        {
-            Some(range) => {
-                ready = Err(format!(
-                    "the replica of range {range} has not caught up yet"
-                ))
-            }
-            None => shared.has_caught_up.store(true, Ordering::Relaxed),
-        }
-    }
-    match ready {
+    if ready.is_ok() && has_check("caught-up") {
+// The manifests of earlier releases probe without `once`.
+let is_kubelet = headers.get(USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(b"kube-probe/"));
+ready = shared.check_caught_up(has_check("once") || is_kubelet).await;
+}
+match ready {
         Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
         Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
     }

@@ -183,7 +183,7 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet:
-              path: /readyz?caught-up
+              path: /readyz?caught-up&once
               {{- include "quorate.probe" . | nindent 14 }}
             periodSeconds: 5
             timeoutSeconds: 3

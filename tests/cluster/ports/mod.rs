@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::harness::{Cluster, READY_TIMEOUT, free_address};
+use crate::harness::{Cluster, READY_TIMEOUT, free_address, wait_until};
 
 /// Opens a connection and sends a request without a body, given as `METHOD PATH`.
 async fn send(address: SocketAddr, line: &str, headers: &[&str]) -> TcpStream {
@@ -73,4 +73,21 @@ async fn partial_put_is_refused_and_large_headers_are_served() {
     .await;
     let padding = format!("Padding: {}", "x".repeat(180_000));
     expect(404, http, "GET /v1/kv/file", &[&padding]).await;
+}
+
+#[tokio::test]
+async fn caught_up_follows_other_nodes_except_for_load_balancers() {
+    const PROBE: &str = "GET /readyz?caught-up";
+    let mut cluster = Cluster::start(3).await;
+    let http = cluster.node(1).http;
+    let await_response = async |text: &str| {
+        wait_until(text, READY_TIMEOUT, async || fetch(http, PROBE, &[]).await.contains(text)).await;
+    };
+    await_response("200 OK").await;
+    cluster.node(3).kill();
+    await_response("no majority if another node stopped").await;
+    expect(200, http, &format!("{PROBE}&once"), &[]).await;
+    expect(200, http, PROBE, &["User-Agent: kube-probe/1.34"]).await;
+    cluster.node(3).start();
+    await_response("200 OK").await;
 }
