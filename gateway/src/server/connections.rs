@@ -9,7 +9,7 @@
 //! | sockets | without a slot | new connections wait in the kernel's backlog |
 //! | client slots | with a slot | the request is refused |
 //!
-//! A connection with a request in flight, such as a watch, is never evicted.
+//! A connection with a request in flight, such as a watch, is never evicted for another one.
 
 use std::collections::HashMap;
 use std::io;
@@ -18,12 +18,15 @@ use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 use std::time::Duration;
 
+use axum::body::Body;
 use futures::task::AtomicWaker;
 use metrics::{Counter, Gauge, counter, gauge};
 use quorate_tls::CertificateDer;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 use tracing_mutex::parkinglot::Mutex;
+
+use crate::server::watch_backlog::{self, WatchBacklog};
 
 /// A client that was served within this time is not evicted.
 const CLIENT_IDLE_MIN: Duration = Duration::from_secs(1);
@@ -59,7 +62,7 @@ impl ConnectionLimits {
 pub(super) struct Connections {
     limits: ConnectionLimits,
     sockets: Arc<Semaphore>,
-    table: Mutex<Table>,
+    table: Mutex<Table>, watch_backlog: WatchBacklog,
     open: Gauge,
     closed: Counter,
     refused: Counter,
@@ -119,7 +122,7 @@ impl Connections {
         Arc::new(Connections {
             limits,
             sockets: Arc::new(Semaphore::new(limits.total())),
-            table: Mutex::default(),
+            table: Mutex::default(), watch_backlog: WatchBacklog::default(),
             open: gauge!("quorate_connections", "port" => port),
             closed: counter!("quorate_connections_closed_total", "port" => port),
             refused: counter!("quorate_connections_refused_total", "port" => port),
@@ -184,11 +187,17 @@ impl Connections {
         }
     }
 
-    fn close(&self, state: &ConnectionState) {
-        state.is_closed.store(true, Ordering::Release);
-        state.task.wake();
-        self.closed.increment(1);
-    }
+    /// Keeps the stalled watches within their limits. Never returns.
+pub(super) async fn limit_stalled_watches(&self) {
+loop {
+tokio::time::sleep(watch_backlog::CHECK_INTERVAL).await;
+for state in self.watch_backlog.excess() { self.close(&state); }
+}
+}
+
+fn close(&self, state: &ConnectionState) {
+if !state.is_closed.swap(true, Ordering::Release) { state.task.wake(); self.closed.increment(1); }
+}
 }
 
 /// Counts a connection until it is dropped.
@@ -225,7 +234,13 @@ impl Registration {
         !self.state.is_client() && port.sockets.available_permits() < port.limits.reserved
     }
 
-    /// Protects the connection from eviction until the result is dropped.
+    /// Returns a function that counts a watch's response in the port's [`WatchBacklog`].
+pub(super) fn track_watch(&self) -> impl FnOnce(Body) -> Body + use<> {
+let (backlog, state) = (self.connections.watch_backlog.clone(), self.state.clone());
+move |body| backlog.track(body, state)
+}
+
+/// Protects the connection from eviction until the result is dropped.
     pub(super) fn start_request(&self) -> RequestGuard {
         self.state.requests.fetch_add(1, Ordering::Relaxed);
         RequestGuard(self.state.clone())

@@ -31,10 +31,12 @@ pub fn serve_port(
     Box::pin(async move {
         // Each connection holds a receiver until it has closed.
         let stopping = watch::Sender::new(());
+let connections = Connections::new(service.name, listener.limits);
         tokio::select! {
             biased;
             () = stopped => {}
-            () = accept_connections(Arc::new(service), listener, &stopping) => {}
+            () = connections.limit_stalled_watches() => {}
+            () = accept_connections(Arc::new(service), listener, &connections, &stopping) => {}
         }
         stopping.send_replace(());
         stopping.closed().await;
@@ -44,10 +46,10 @@ pub fn serve_port(
 async fn accept_connections(
     service: Arc<PortService>,
     listener: Listener,
-    stopping: &watch::Sender<()>,
+    connections: &Arc<Connections>, stopping: &watch::Sender<()>,
 ) {
     let port = service.name;
-    let connections = Connections::new(port, listener.limits);
+    
     if let Some(tls) = &listener.tls {
         tokio::spawn(enforce_certificate_changes(
             tls.clone(),

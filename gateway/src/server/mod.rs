@@ -17,3 +17,4 @@ pub mod secure;
 mod socket;
 pub(crate) mod unary;
 pub mod unsent;
+mod watch_backlog;

@@ -15,6 +15,7 @@ use crate::request::deadline::{TIMEOUT_HEADER, parse_header};
 use crate::request::handler::{Handler, ResponseFuture};
 use crate::server::connections::{Registration, RequestGuard};
 use crate::server::socket::ReadQuota;
+use crate::server::watch_backlog::is_watch;
 
 /// The error message for a client beyond the connection limit.
 pub const PORT_FULL_MESSAGE: &str = "this node is at its limit of connections, and did not execute the request; retry later, or at another node";
@@ -108,8 +109,11 @@ impl Session {
             &service.refusal
         };
         request.extensions_mut().insert(self.caller.clone());
-        Call {
-            response: handler.run(request),
+        let response = if is_served && is_watch(request.uri().path()) {
+let track = self.registration.track_watch();
+handler.run(request).map(|it| it.map(track)).boxed()
+} else { handler.run(request) };
+Call { response,
             guard,
             is_last: self.registration.uses_reserve(),
         }

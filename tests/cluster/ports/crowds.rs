@@ -95,6 +95,38 @@ async fn full_http_port_keeps_its_watches_and_serves_probes() {
 }
 
 #[tokio::test]
+async fn stalled_watchers_are_closed_when_they_hold_too_much() {
+    const STALLED: usize = 100;
+    let mut cluster = Cluster::start(1).await;
+    let (http, grpc) = (cluster.node(1).http, cluster.node(1).listen);
+    let endpoint = Endpoint::from_shared(format!("http://{grpc}")).unwrap().initial_stream_window_size(1024);
+    let watch = async |key: &'static str| {
+        let request = WatchRequest { keyspace: "default".to_owned(), key: key.into(), ..WatchRequest::default() };
+        let mut client = WatchClient::new(endpoint.connect_lazy());
+        let mut stream = client.watch(request).await.unwrap().into_inner();
+        stream.message().await.unwrap();
+        stream
+    };
+    let (mut reading, mut stalled) = (watch("small").await, Vec::new());
+    for _ in 0..STALLED {
+        stalled.push(watch("large").await);
+    }
+    let client = cluster.client();
+    for _ in 0..2 {
+        client.put("large", vec![7; 1 << 20]).await.unwrap();
+    }
+    wait_until("fewer watches", READY_TIMEOUT, async || {
+        let metrics = fetch(http, "GET /metrics", &[]).await;
+        let open = metrics.lines().find_map(|it| it.strip_prefix("quorate_watches "));
+        open.unwrap().parse::<usize>().unwrap() < STALLED * 3 / 4
+    })
+    .await;
+    client.put("small", "changed").await.unwrap();
+    let changed = async { while reading.message().await.unwrap().unwrap().events.is_empty() {} };
+    timeout(READY_TIMEOUT, changed).await.unwrap();
+}
+
+#[tokio::test]
 async fn full_grpc_port_admits_peers_and_probes() {
     let mut cluster = small_cluster(3).await;
     let endpoint = Endpoint::from_shared(format!("http://{}", cluster.node(1).listen)).unwrap();
