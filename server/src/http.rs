@@ -51,20 +51,26 @@ struct Shared {
 }
 
 impl Shared {
-/// Checks that this node has caught up, and that the next one may be stopped. With `once`, it checks only that
-/// this node has caught up at some time, so that the failure of one node takes no other out of a load balancer.
-async fn check_caught_up(&self, once: bool) -> Result<(), String> {
-if once && self.has_caught_up.load(Ordering::Relaxed) { return Ok(()); }
-let node = self.gateway.node();
-if let Some(range) = node.find_lagging_range(Instant::now() + CATCH_UP_MAX).await {
-return Err(format!("the replica of range {range} has not caught up yet"));
-}
-self.has_caught_up.store(true, Ordering::Relaxed);
-if !once && let Some(range) = node.find_fragile_range() {
-return Err(format!("range {range} would have no majority if another node stopped; see `quorate status`"));
-}
-Ok(())
-}
+    /// Checks that this node has caught up, and that the next one may be stopped. With `once`, it checks only that
+    /// this node has caught up at some time, so that the failure of one node takes no other out of a load balancer.
+    async fn check_caught_up(&self, once: bool) -> Result<(), String> {
+        if once && self.has_caught_up.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let node = self.gateway.node();
+        if let Some(range) = node.find_lagging_range(Instant::now() + CATCH_UP_MAX).await {
+            return Err(format!(
+                "the replica of range {range} has not caught up yet"
+            ));
+        }
+        self.has_caught_up.store(true, Ordering::Relaxed);
+        if !once && let Some(range) = node.find_fragile_range() {
+            return Err(format!(
+                "range {range} would have no majority if another node stopped; see `quorate status`"
+            ));
+        }
+        Ok(())
+    }
 }
 
 /// The routes for metrics and health checks.
@@ -266,7 +272,11 @@ async fn show_health() -> &'static str {
     "ok\n"
 }
 
-async fn show_readiness(State(shared): State<Shared>, uri: Uri, headers: HeaderMap) -> (StatusCode, String) {
+async fn show_readiness(
+    State(shared): State<Shared>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> (StatusCode, String) {
     let has_check = |check| {
         uri.query()
             .is_some_and(|query| query.split('&').any(|parameter| parameter == check))
@@ -276,11 +286,15 @@ async fn show_readiness(State(shared): State<Shared>, uri: Uri, headers: HeaderM
         ready = ready.and_then(|()| shared.gateway.check_linearizable());
     }
     if ready.is_ok() && has_check("caught-up") {
-// The manifests of earlier releases probe without `once`.
-let is_kubelet = headers.get(USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(b"kube-probe/"));
-ready = shared.check_caught_up(has_check("once") || is_kubelet).await;
-}
-match ready {
+        // The manifests of earlier releases probe without `once`.
+        let is_kubelet = headers
+            .get(USER_AGENT)
+            .is_some_and(|it| it.as_bytes().starts_with(b"kube-probe/"));
+        ready = shared
+            .check_caught_up(has_check("once") || is_kubelet)
+            .await;
+    }
+    match ready {
         Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
         Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
     }

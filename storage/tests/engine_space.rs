@@ -132,6 +132,26 @@ async fn deleted_rows_return_their_space_in_both_layouts() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pages_that_were_emptied_before_a_restart_are_repacked() {
+    let (disk, keys) = (SimDisk::new(), 5 * MIB / 200);
+    let mut store = Store::open(&disk, Model::default());
+    store.engine.upgrade_format();
+    store.put(0..keys, 200);
+    store.flush().await.unwrap();
+    store.delete((0..keys).filter(|key| key % 5 > 1));
+    store.flush().await.unwrap();
+    store.forget_history().await.unwrap();
+    store.engine.reclaim_space(Reclaim::Free).await.unwrap();
+    assert!(disk.used_bytes() > 3 * MIB, "{}", disk.used_bytes());
+    let disk = disk.process_kill();
+    let store = Store::open(&disk, store.model);
+    for _ in 0..6 {
+        store.engine.reclaim_space(Reclaim::Idle).await.unwrap();
+    }
+    assert!(disk.used_bytes() < 3 * MIB, "{}", disk.used_bytes());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_reader_keeps_its_blocks_and_a_dropped_range_does_not() {
     let disk = SimDisk::new();
     let mut store = Store::open(&disk, Model::default());

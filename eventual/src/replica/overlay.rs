@@ -452,19 +452,28 @@ impl Replica {
     /// Adds the WAL entry of a seeded row to `entries`, for replay. The step that changes the key must follow
     /// under the same lock: it writes the row to the table, and updates the tree and the overlay.
     ///
-/// If the step's `changes` leave the key without values, the entry omits them, so that a delete needs no space.
-/// A crash between the two entries then keeps the effect of the delete, like a repair from a replica that has it.
-pub(super) fn write_seed(
+    /// If the step's `changes` leave the key without values, the entry omits them, so that a delete needs no space.
+    /// A crash between the two entries then keeps the effect of the delete, like a repair from a replica that has it.
+    pub(super) fn write_seed(
         &self,
         state: &mut State,
         key: Bytes,
-        record: &Record, changes: &[Change], entries: &mut Vec<LogEntry>, ) {
-let row = self.rows.record(&key);
-let is_deleted = changes.iter().any(|change| match change {
-Change::Put { key, version, .. } if *key == row => Record::decode(&version.value).is_ok_and(|after| after.live().len() == 0),
-Change::Put { .. } | Change::Delete { .. } => false,
-});
-let record = if is_deleted { record.without_values().encode() } else { record.encode() };
+        record: &Record,
+        changes: &[Change],
+        entries: &mut Vec<LogEntry>,
+    ) {
+        let row = self.rows.record(&key);
+        let is_deleted = changes.iter().any(|change| match change {
+            Change::Put { key, version, .. } if *key == row => {
+                Record::decode(&version.value).is_ok_and(|after| after.live().len() == 0)
+            }
+            Change::Put { .. } | Change::Delete { .. } => false,
+        });
+        let record = if is_deleted {
+            record.without_values().encode()
+        } else {
+            record.encode()
+        };
         self.write_step(state, &Step::Seed { key, record }, Vec::new(), entries);
     }
 }
@@ -536,8 +545,10 @@ impl Replica {
         };
         let (mut items, mut since) = (Vec::new(), Vec::new());
         let log = self.committed_state.as_ref();
-let (in_log, _) = log.and_then(|log| log.taken_in(self.range)).unwrap_or_default();
-let mut bytes = 0;
+        let (in_log, _) = log
+            .and_then(|log| log.taken_in(self.range))
+            .unwrap_or_default();
+        let mut bytes = 0;
         while items.len() < keys_max && bytes < ABSORB_BYTES_MAX {
             let Some((key, queued_at)) = state.overlay.absorb_queue.take_before(until) else {
                 break;
@@ -553,10 +564,10 @@ let mut bytes = 0;
             };
             if row.is_stored {
                 let view = row.record.state(&state.clock);
-// Omitted payloads count too, because they are read under the lock.
-let read_bytes: usize = view.live().map(|(_, value)| value.payload.len()).sum();
-let encoded = self.omit_committed_payloads(&key, view, &in_log).encode();
-bytes += key.len() + encoded.len().max(read_bytes);
+                // Omitted payloads count too, because they are read under the lock.
+                let read_bytes: usize = view.live().map(|(_, value)| value.payload.len()).sum();
+                let encoded = self.omit_committed_payloads(&key, view, &in_log).encode();
+                bytes += key.len() + encoded.len().max(read_bytes);
                 items.push((key, encoded));
                 since.push(queued_at);
             }
@@ -581,20 +592,26 @@ bytes += key.len() + encoded.len().max(read_bytes);
     }
 
     /// Empties the payloads that the log already has, such as those of quorum writes; its join ignores them.
-/// `in_log` is the log's clock, which selects the keys that are worth a read.
-fn omit_committed_payloads(&self, key: &[u8], view: KeyState, in_log: &Dots) -> KeyState {
-let known = view.live().filter(|(dot, _)| in_log.contains(*dot));
-let known_bytes: usize = known.map(|(_, value)| value.payload.len()).sum();
-if known_bytes < OMITTED_PAYLOAD_BYTES_MIN { return view; }
-let Ok((committed, _)) = self.committed(key) else { return view; };
-let live = view.live().cloned().map(|(dot, mut value)| {
-if committed.context().contains(dot) { value.payload = Bytes::new(); }
-(dot, value)
-});
-KeyState::new(live, view.context().clone())
-}
+    /// `in_log` is the log's clock, which selects the keys that are worth a read.
+    fn omit_committed_payloads(&self, key: &[u8], view: KeyState, in_log: &Dots) -> KeyState {
+        let known = view.live().filter(|(dot, _)| in_log.contains(*dot));
+        let known_bytes: usize = known.map(|(_, value)| value.payload.len()).sum();
+        if known_bytes < OMITTED_PAYLOAD_BYTES_MIN {
+            return view;
+        }
+        let Ok((committed, _)) = self.committed(key) else {
+            return view;
+        };
+        let live = view.live().cloned().map(|(dot, mut value)| {
+            if committed.context().contains(dot) {
+                value.payload = Bytes::new();
+            }
+            (dot, value)
+        });
+        KeyState::new(live, view.context().clone())
+    }
 
-/// For a planted bug: trims rows before the log has them.
+    /// For a planted bug: trims rows before the log has them.
     pub(crate) fn trim_prematurely(&self, items: &[(Bytes, Bytes)]) -> Result<(), EventualError> {
         let mut state = self.state.lock();
         let keys = items.iter().map(|(key, _)| key.clone()).collect();

@@ -43,19 +43,29 @@ struct ListedPage {
 
 impl ListedPage {
     fn of(rows: &[v1::KeyValue]) -> Option<ListedPage> {
-        Some(ListedPage { start: rows.first()?.key.clone(), end: key_after(rows.last()?), count: rows.len() as u64 })
+        Some(ListedPage {
+            start: rows.first()?.key.clone(),
+            end: key_after(rows.last()?),
+            count: rows.len() as u64,
+        })
     }
 
     fn encode(&self) -> Bytes {
         let [count, start_len] = [self.count, self.start.len() as u64].map(u64::to_be_bytes);
-        [&count[..], &start_len[..], &self.start[..], &self.end[..]].concat().into()
+        [&count[..], &start_len[..], &self.start[..], &self.end[..]]
+            .concat()
+            .into()
     }
 
     fn decode(mut bytes: Bytes) -> Option<ListedPage> {
         let count = bytes.try_get_u64().ok()?;
         let start_len = usize::try_from(bytes.try_get_u64().ok()?).ok()?;
         let start = (start_len < bytes.len()).then(|| bytes.split_to(start_len))?;
-        Some(ListedPage { start, end: bytes, count })
+        Some(ListedPage {
+            start,
+            end: bytes,
+            count,
+        })
     }
 }
 
@@ -69,14 +79,24 @@ impl Gateway {
         request: v1::DeleteRequest,
         context: Context,
     ) -> Result<v1::DeleteResponse, GatewayError> {
-        let step = Step { gateway: self, keyspace, plan, request, context };
+        let step = Step {
+            gateway: self,
+            keyspace,
+            plan,
+            request,
+            context,
+        };
         let Some(page) = step.decode_token().await? else {
-            return step.continue_at(Bytes::new(), v1::DeleteResponse::default()).await;
+            return step
+                .continue_at(Bytes::new(), v1::DeleteResponse::default())
+                .await;
         };
         let found = step.list(page.start.clone(), page.end.clone()).await?;
-        step.delete(page, found).await.map_err(|error| GatewayError::Interrupted {
-            what: format!("some keys may have been deleted; repeat the request: {error}"),
-        })
+        step.delete(page, found)
+            .await
+            .map_err(|error| GatewayError::Interrupted {
+                what: format!("some keys may have been deleted; repeat the request: {error}"),
+            })
     }
 }
 
@@ -112,11 +132,17 @@ impl Step<'_> {
     }
 
     /// Deletes the keys that were `found` in `page`. If only some deletes fail, the next step starts at the first of them.
-    async fn delete(&self, page: ListedPage, found: v1::ScanResponse) -> Result<v1::DeleteResponse, GatewayError> {
+    async fn delete(
+        &self,
+        page: ListedPage,
+        found: v1::ScanResponse,
+    ) -> Result<v1::DeleteResponse, GatewayError> {
         let mut response = v1::DeleteResponse::default();
         if let Some(last) = found.entries.last() {
             let delete = |row: &v1::KeyValue| v1::Operation {
-                operation: Some(v1::operation::Operation::Delete(v1::operation::Delete { key: row.key.clone() })),
+                operation: Some(v1::operation::Operation::Delete(v1::operation::Delete {
+                    key: row.key.clone(),
+                })),
             };
             // The request's ID is not used, because a retry of the step finds fewer keys.
             let batch = v1::BatchRequest {
@@ -125,7 +151,10 @@ impl Step<'_> {
                 consistency: self.request.consistency.clone(),
                 request_id: None,
             };
-            let done = self.gateway.eventual_batch(self.keyspace, &batch, self.context).await?;
+            let done = self
+                .gateway
+                .eventual_batch(self.keyspace, &batch, self.context)
+                .await?;
             response.deleted = done.results.iter().filter(|it| it.found).count() as u64;
             response.receipt = done.receipt;
             let rest = match done.results.iter().position(|it| it.error.is_some()) {
@@ -134,7 +163,13 @@ impl Step<'_> {
             };
             if let Some(start) = rest.filter(|start| *start < page.end) {
                 let count = page.count.saturating_sub(response.deleted);
-                response.next_page_token = self.encode_token(ListedPage { start, count, ..page }).await?;
+                response.next_page_token = self
+                    .encode_token(ListedPage {
+                        start,
+                        count,
+                        ..page
+                    })
+                    .await?;
                 return Ok(response);
             }
         }
@@ -143,26 +178,43 @@ impl Step<'_> {
     }
 
     /// Completes a response with the token of the page at `start`, if there is one.
-    async fn continue_at(&self, start: Bytes, mut response: v1::DeleteResponse) -> Result<v1::DeleteResponse, GatewayError> {
+    async fn continue_at(
+        &self,
+        start: Bytes,
+        mut response: v1::DeleteResponse,
+    ) -> Result<v1::DeleteResponse, GatewayError> {
         let next = self.list(start, Bytes::new()).await?;
         if let Some(page) = ListedPage::of(&next.entries) {
             response.next_page_token = self.encode_token(page).await?;
         }
         if response.receipt.is_none() {
-            response.receipt = next.receipt.map(|it| v1::Receipt { level: self.plan.rung_to_wire(it.rung as usize), ..it });
+            response.receipt = next.receipt.map(|it| v1::Receipt {
+                level: self.plan.rung_to_wire(it.rung as usize),
+                ..it
+            });
         }
         Ok(response)
     }
 
     fn fingerprint(&self) -> u64 {
-        Fingerprint::new(self.keyspace.id).bytes(&self.request.key).bytes(b"eventual").finish()
+        Fingerprint::new(self.keyspace.id)
+            .bytes(&self.request.key)
+            .bytes(b"eventual")
+            .finish()
     }
 
     async fn encode_token(&self, page: ListedPage) -> Result<Bytes, GatewayError> {
         let gateway = self.gateway;
-        let mut token = PageToken { fingerprint: self.fingerprint(), at: Revision::ZERO, bucket: 0, key: page.encode() };
+        let mut token = PageToken {
+            fingerprint: self.fingerprint(),
+            at: Revision::ZERO,
+            bucket: 0,
+            key: page.encode(),
+        };
         if gateway.node().catalog().access().is_enabled() {
-            token.key = gateway.encrypt_position(&token.key, self.context.deadline).await?;
+            token.key = gateway
+                .encrypt_position(&token.key, self.context.deadline)
+                .await?;
             token.bucket = ENCRYPTED;
         }
         Ok(token.encode(Kind::DeletePrefix, gateway.cluster()))
@@ -174,12 +226,23 @@ impl Step<'_> {
         if sealed.is_empty() {
             return Ok(None);
         }
-        let token = PageToken::decode(Kind::DeletePrefix, gateway.cluster(), self.fingerprint(), sealed)?;
+        let token = PageToken::decode(
+            Kind::DeletePrefix,
+            gateway.cluster(),
+            self.fingerprint(),
+            sealed,
+        )?;
         let encoded = match token.bucket {
-            ENCRYPTED => gateway.decrypt_position(&token.key, self.context.deadline).await?,
+            ENCRYPTED => {
+                gateway
+                    .decrypt_position(&token.key, self.context.deadline)
+                    .await?
+            }
             _ => token.key,
         };
         let problem = "malformed token";
-        ListedPage::decode(encoded).map(Some).ok_or(GatewayError::PageToken { problem })
+        ListedPage::decode(encoded)
+            .map(Some)
+            .ok_or(GatewayError::PageToken { problem })
     }
 }

@@ -312,7 +312,9 @@ impl Gateway {
         let seeds_overlay = || {
             let catalog = self.node().catalog();
             let mode = catalog.range(request.range).map(|(it, _)| it.options.mode);
-            request.strong.is_empty() && mode == Some(Mode::Mixed) && request.update != Update::Delete
+            request.strong.is_empty()
+                && mode == Some(Mode::Mixed)
+                && request.update != Update::Delete
         };
         if quorate_raft::update_adds_data(&request.update) || seeds_overlay() {
             self.node()

@@ -62,7 +62,8 @@ impl ConnectionLimits {
 pub(super) struct Connections {
     limits: ConnectionLimits,
     sockets: Arc<Semaphore>,
-    table: Mutex<Table>, watch_backlog: WatchBacklog,
+    table: Mutex<Table>,
+    watch_backlog: WatchBacklog,
     open: Gauge,
     closed: Counter,
     refused: Counter,
@@ -122,7 +123,8 @@ impl Connections {
         Arc::new(Connections {
             limits,
             sockets: Arc::new(Semaphore::new(limits.total())),
-            table: Mutex::default(), watch_backlog: WatchBacklog::default(),
+            table: Mutex::default(),
+            watch_backlog: WatchBacklog::default(),
             open: gauge!("quorate_connections", "port" => port),
             closed: counter!("quorate_connections_closed_total", "port" => port),
             refused: counter!("quorate_connections_refused_total", "port" => port),
@@ -188,16 +190,21 @@ impl Connections {
     }
 
     /// Keeps the stalled watches within their limits. Never returns.
-pub(super) async fn limit_stalled_watches(&self) {
-loop {
-tokio::time::sleep(watch_backlog::CHECK_INTERVAL).await;
-for state in self.watch_backlog.excess() { self.close(&state); }
-}
-}
+    pub(super) async fn limit_stalled_watches(&self) {
+        loop {
+            tokio::time::sleep(watch_backlog::CHECK_INTERVAL).await;
+            for state in self.watch_backlog.excess() {
+                self.close(&state);
+            }
+        }
+    }
 
-fn close(&self, state: &ConnectionState) {
-if !state.is_closed.swap(true, Ordering::Release) { state.task.wake(); self.closed.increment(1); }
-}
+    fn close(&self, state: &ConnectionState) {
+        if !state.is_closed.swap(true, Ordering::Release) {
+            state.task.wake();
+            self.closed.increment(1);
+        }
+    }
 }
 
 /// Counts a connection until it is dropped.
@@ -235,12 +242,12 @@ impl Registration {
     }
 
     /// Returns a function that counts a watch's response in the port's [`WatchBacklog`].
-pub(super) fn track_watch(&self) -> impl FnOnce(Body) -> Body + use<> {
-let (backlog, state) = (self.connections.watch_backlog.clone(), self.state.clone());
-move |body| backlog.track(body, state)
-}
+    pub(super) fn track_watch(&self) -> impl FnOnce(Body) -> Body + use<> {
+        let (backlog, state) = (self.connections.watch_backlog.clone(), self.state.clone());
+        move |body| backlog.track(body, state)
+    }
 
-/// Protects the connection from eviction until the result is dropped.
+    /// Protects the connection from eviction until the result is dropped.
     pub(super) fn start_request(&self) -> RequestGuard {
         self.state.requests.fetch_add(1, Ordering::Relaxed);
         RequestGuard(self.state.clone())

@@ -31,7 +31,7 @@ pub fn serve_port(
     Box::pin(async move {
         // Each connection holds a receiver until it has closed.
         let stopping = watch::Sender::new(());
-let connections = Connections::new(service.name, listener.limits);
+        let connections = Connections::new(service.name, listener.limits);
         tokio::select! {
             biased;
             () = stopped => {}
@@ -46,10 +46,11 @@ let connections = Connections::new(service.name, listener.limits);
 async fn accept_connections(
     service: Arc<PortService>,
     listener: Listener,
-    connections: &Arc<Connections>, stopping: &watch::Sender<()>,
+    connections: &Arc<Connections>,
+    stopping: &watch::Sender<()>,
 ) {
     let port = service.name;
-    
+
     if let Some(tls) = &listener.tls {
         tokio::spawn(enforce_certificate_changes(
             tls.clone(),

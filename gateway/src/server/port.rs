@@ -110,10 +110,13 @@ impl Session {
         };
         request.extensions_mut().insert(self.caller.clone());
         let response = if is_served && is_watch(request.uri().path()) {
-let track = self.registration.track_watch();
-handler.run(request).map(|it| it.map(track)).boxed()
-} else { handler.run(request) };
-Call { response,
+            let track = self.registration.track_watch();
+            handler.run(request).map(|it| it.map(track)).boxed()
+        } else {
+            handler.run(request)
+        };
+        Call {
+            response,
             guard,
             is_last: self.registration.uses_reserve(),
         }

@@ -60,7 +60,13 @@ struct Message {
 impl WatchBacklog {
     /// Counts the messages of a watch's response.
     pub(super) fn track(self, body: Body, connection: Arc<ConnectionState>) -> Body {
-        Body::new(WatchBody { body, backlog: self, connection, first_id: None, pause: None })
+        Body::new(WatchBody {
+            body,
+            backlog: self,
+            connection,
+            first_id: None,
+            pause: None,
+        })
     }
 
     /// The connections to close so that the stalled watches are within their limits. May have duplicates.
@@ -120,7 +126,13 @@ impl WatchBody {
         };
         unsent.messages.insert(id, message);
         drop(unsent);
-        with_guard(data, MessageGuard { backlog: self.backlog.clone(), id })
+        with_guard(
+            data,
+            MessageGuard {
+                backlog: self.backlog.clone(),
+                id,
+            },
+        )
     }
 }
 
@@ -128,7 +140,10 @@ impl HttpBody for WatchBody {
     type Data = Bytes;
     type Error = axum::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        task: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         while self.backlog.is_full() {
             let pause = self.pause.get_or_insert_with(|| Box::pin(sleep(PAUSE)));
             ready!(pause.as_mut().poll(task));

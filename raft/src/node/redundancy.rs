@@ -93,47 +93,61 @@ impl RaftNode {
     }
 
     /// Returns a range that should tolerate a failure, but would lose its majority if another node stopped.
-/// `None` on a node without replicas: it has nothing to restore, and may be joining to replace a failed node.
-pub fn find_fragile_range(&self) -> Option<RangeId> {
-let view = self.catalog();
-let (live, ranges) = (self.live_nodes(&view), all_ranges(&view));
-if !ranges.iter().any(|range| view.replicas(*range).contains(&self.inner.node)) { return None; }
-ranges.into_iter().find(|range| {
-let replicas = view.replicas(*range).len();
-let remaining = self.live_voters(&view, *range, &live).len().saturating_sub(1);
-replicas >= TOLERANT_REPLICAS && remaining * 2 <= replicas
-})
-}
+    /// `None` on a node without replicas: it has nothing to restore, and may be joining to replace a failed node.
+    pub fn find_fragile_range(&self) -> Option<RangeId> {
+        let view = self.catalog();
+        let (live, ranges) = (self.live_nodes(&view), all_ranges(&view));
+        if !ranges
+            .iter()
+            .any(|range| view.replicas(*range).contains(&self.inner.node))
+        {
+            return None;
+        }
+        ranges.into_iter().find(|range| {
+            let replicas = view.replicas(*range).len();
+            let remaining = self
+                .live_voters(&view, *range, &live)
+                .len()
+                .saturating_sub(1);
+            replicas >= TOLERANT_REPLICAS && remaining * 2 <= replicas
+        })
+    }
 
-/// The nodes that can store a write.
-fn live_nodes(&self, view: &CatalogView) -> Vec<NodeId> {
-let mut reachable: Vec<NodeId> = view.nodes().iter().map(|node| node.id).collect();
-reachable.retain(|node| self.is_routable(*node) && self.inner.is_valid_member(*node));
-let gate = &self.inner.throttle.space;
-reachable.iter().copied().filter(|node| !gate.bypasses(*node, &reachable)).collect()
-}
+    /// The nodes that can store a write.
+    fn live_nodes(&self, view: &CatalogView) -> Vec<NodeId> {
+        let mut reachable: Vec<NodeId> = view.nodes().iter().map(|node| node.id).collect();
+        reachable.retain(|node| self.is_routable(*node) && self.inner.is_valid_member(*node));
+        let gate = &self.inner.throttle.space;
+        reachable
+            .iter()
+            .copied()
+            .filter(|node| !gate.bypasses(*node, &reachable))
+            .collect()
+    }
 
-fn live_voters(&self, view: &CatalogView, range: RangeId, live: &[NodeId]) -> Vec<NodeId> {
-// During a move, the log is ahead of the catalog.
-let group = self.group(range).filter(|it| view.moves(range).current.is_none() && !it.is_filling());
-let mut voters = view.replicas(range).to_vec();
-voters.retain(|node| {
-let id = view.replica_id(range, *node);
-live.contains(node) && group.as_ref().is_none_or(|it| it.is_committed_voter(id))
-});
-voters
-}
+    fn live_voters(&self, view: &CatalogView, range: RangeId, live: &[NodeId]) -> Vec<NodeId> {
+        // During a move, the log is ahead of the catalog.
+        let group = self
+            .group(range)
+            .filter(|it| view.moves(range).current.is_none() && !it.is_filling());
+        let mut voters = view.replicas(range).to_vec();
+        voters.retain(|node| {
+            let id = view.replica_id(range, *node);
+            live.contains(node) && group.as_ref().is_none_or(|it| it.is_committed_voter(id))
+        });
+        voters
+    }
 
-/// Counts the ranges that lack replicas. Only a range's own nodes know that a replica on a new disk does
+    /// Counts the ranges that lack replicas. Only a range's own nodes know that a replica on a new disk does
     /// not vote yet, so the highest count of all nodes is the most accurate.
     pub fn redundancy(&self) -> Redundancy {
         let view = self.catalog();
         let live = self.live_nodes(&view);
-let mut counts = Redundancy::default();
-for range in all_ranges(&view) {
-let (replicas, moves) = (view.replicas(range), view.moves(range));
-let mut voters = self.live_voters(&view, range, &live);
-counts.unavailable += usize::from(voters.len() * 2 <= replicas.len());
+        let mut counts = Redundancy::default();
+        for range in all_ranges(&view) {
+            let (replicas, moves) = (view.replicas(range), view.moves(range));
+            let mut voters = self.live_voters(&view, range, &live);
+            counts.unavailable += usize::from(voters.len() * 2 <= replicas.len());
             voters.retain(|node| node.0 != moves.filling);
             counts.under_replicated += usize::from(voters.len() < view.wanted_replicas(range));
         }

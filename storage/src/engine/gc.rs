@@ -111,8 +111,10 @@ pub(super) fn step(file: &EngineFile, common: &SharedState) -> Result<bool, Engi
         };
         let collected = range.collected.load(Ordering::Relaxed);
         // The search reads a block, which is as large as its values.
-if collected >= meta.floor { continue; }
-let next = next_run(&view.history, range.id, collected)?;
+        if collected >= meta.floor {
+            continue;
+        }
+        let next = next_run(&view.history, range.id, collected)?;
         if next.is_some_and(|run| run <= meta.floor) {
             // The view would pin pages while this waits for the writer lock.
             drop(view);

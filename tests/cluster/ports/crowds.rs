@@ -99,9 +99,15 @@ async fn stalled_watchers_are_closed_when_they_hold_too_much() {
     const STALLED: usize = 100;
     let mut cluster = Cluster::start(1).await;
     let (http, grpc) = (cluster.node(1).http, cluster.node(1).listen);
-    let endpoint = Endpoint::from_shared(format!("http://{grpc}")).unwrap().initial_stream_window_size(1024);
+    let endpoint = Endpoint::from_shared(format!("http://{grpc}"))
+        .unwrap()
+        .initial_stream_window_size(1024);
     let watch = async |key: &'static str| {
-        let request = WatchRequest { keyspace: "default".to_owned(), key: key.into(), ..WatchRequest::default() };
+        let request = WatchRequest {
+            keyspace: "default".to_owned(),
+            key: key.into(),
+            ..WatchRequest::default()
+        };
         let mut client = WatchClient::new(endpoint.connect_lazy());
         let mut stream = client.watch(request).await.unwrap().into_inner();
         stream.message().await.unwrap();
@@ -117,7 +123,9 @@ async fn stalled_watchers_are_closed_when_they_hold_too_much() {
     }
     wait_until("fewer watches", READY_TIMEOUT, async || {
         let metrics = fetch(http, "GET /metrics", &[]).await;
-        let open = metrics.lines().find_map(|it| it.strip_prefix("quorate_watches "));
+        let open = metrics
+            .lines()
+            .find_map(|it| it.strip_prefix("quorate_watches "));
         open.unwrap().parse::<usize>().unwrap() < STALLED * 3 / 4
     })
     .await;

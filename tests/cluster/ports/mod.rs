@@ -81,7 +81,10 @@ async fn caught_up_follows_other_nodes_except_for_load_balancers() {
     let mut cluster = Cluster::start(3).await;
     let http = cluster.node(1).http;
     let await_response = async |text: &str| {
-        wait_until(text, READY_TIMEOUT, async || fetch(http, PROBE, &[]).await.contains(text)).await;
+        wait_until(text, READY_TIMEOUT, async || {
+            fetch(http, PROBE, &[]).await.contains(text)
+        })
+        .await;
     };
     await_response("200 OK").await;
     cluster.node(3).kill();

@@ -168,10 +168,15 @@ impl Record {
     }
 
     /// This record with all its values dead.
-#[must_use]
-pub fn without_values(&self) -> Self { Self { live: LiveValues::default(), beyond: self.beyond.clone() } }
+    #[must_use]
+    pub fn without_values(&self) -> Self {
+        Self {
+            live: LiveValues::default(),
+            beyond: self.beyond.clone(),
+        }
+    }
 
-/// Whether the record adds nothing to the clock. Such a record is not stored.
+    /// Whether the record adds nothing to the clock. Such a record is not stored.
     pub fn is_empty(&self) -> bool {
         self.live.iter().len() == 0 && self.beyond.is_empty()
     }

@@ -75,8 +75,8 @@ impl Placement<'_> {
         }
         let is_draining = view.node(from).is_some_and(|node| node.draining);
         // A dead voter that no node can replace only makes the majority larger.
-let may_shrink = is_draining || holders.len() > VOTERS_FEW;
-let to = if view.has_surplus(range) || may_shrink && view.can_remove_replica(range, from) {
+        let may_shrink = is_draining || holders.len() > VOTERS_FEW;
+        let to = if view.has_surplus(range) || may_shrink && view.can_remove_replica(range, from) {
             self.can_start_move(from).then_some(NO_NODE)?
         } else {
             self.best_target(range, from, is_alive)?

@@ -131,7 +131,14 @@ fn a_dead_node_is_fenced_and_gets_no_replica_before_its_handoff() {
 #[test]
 fn the_catalog_sheds_dead_voters_down_to_three_and_takes_them_back() {
     let mut view = settle(cluster(5));
-    for (node, is_dead, voters) in [(1, true, 4), (2, true, 3), (3, true, 3), (3, false, 3), (2, false, 3), (1, false, 5)] {
+    for (node, is_dead, voters) in [
+        (1, true, 4),
+        (2, true, 3),
+        (3, true, 3),
+        (3, false, 3),
+        (2, false, 3),
+        (1, false, 5),
+    ] {
         view = settle(with_dead(view.wire(), NodeId(node), is_dead).unwrap());
         assert_eq!(view.meta_voters().len(), voters, "node {node}, {is_dead}");
         assert_eq!(view.wanted_replicas(RangeId::META), voters);

@@ -78,9 +78,7 @@ impl Inner {
             Body::Eventual(request) => match &request.request {
                 Some(Request::Stores(stores)) => {
                     let mut deltas = stores.stores.iter().flat_map(|store| &store.deltas);
-                    intake.try_take(stores.encoded_len())
-                        || deltas
-                            .all(is_removal)
+                    intake.try_take(stores.encoded_len()) || deltas.all(is_removal)
                 }
                 Some(Request::HandOver(_) | Request::Join(_) | Request::Chunk(_)) => {
                     intake.try_take(request.encoded_len())
@@ -143,11 +141,13 @@ fn has_data(entry: &wire::Entry) -> bool {
     };
     let operation = command.decode().ok().and_then(|command| command.operation);
     let is_deleted = |state: &Bytes| KeyState::decode(state).is_ok_and(|it| it.live().len() == 0);
-match operation {
-Some(Operation::Absorb(absorb)) => !absorb.items.iter().all(|it| is_deleted(&it.state)),
-Some(Operation::Tentative(write)) => !write.deltas.iter().all(is_removal),
-other => other.as_ref().is_some_and(adds_data),
-}
+    match operation {
+        Some(Operation::Absorb(absorb)) => !absorb.items.iter().all(|it| is_deleted(&it.state)),
+        Some(Operation::Tentative(write)) => !write.deltas.iter().all(is_removal),
+        other => other.as_ref().is_some_and(adds_data),
+    }
 }
 
-fn is_removal(delta: &Bytes) -> bool { Delta::decode(delta).is_ok_and(|it| it.value.is_none()) }
+fn is_removal(delta: &Bytes) -> bool {
+    Delta::decode(delta).is_ok_and(|it| it.value.is_none())
+}

@@ -112,10 +112,7 @@ fn fill_and_recover(mode: &str, level: &str) {
         assert_eq!(split.is_err(), mode == "eventual", "{split:?}");
         sleep(Duration::from_secs(3)).await;
 
-        assert_eq!(
-            delete_prefix(&world, "bulk", "key/", level).await,
-            keys
-        );
+        assert_eq!(delete_prefix(&world, "bulk", "key/", level).await, keys);
         sleep(Duration::from_secs(20)).await;
         await_space(&world).await;
         write(&world, 0, level).await.unwrap();

@@ -24,10 +24,10 @@ pub async fn delete_prefix(
             ..v1::DeleteRequest::default()
         });
         if at == "eventual" && node == 1 {
-// An attempt whose response is lost.
-world.request(0, request.clone()).await.unwrap();
-}
-let Response::Delete(step) = world.request(node, request).await.unwrap() else {
+            // An attempt whose response is lost.
+            world.request(0, request.clone()).await.unwrap();
+        }
+        let Response::Delete(step) = world.request(node, request).await.unwrap() else {
             panic!("unexpected response");
         };
         (deleted, page_token) = (deleted + step.deleted, step.next_page_token);

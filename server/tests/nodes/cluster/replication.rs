@@ -383,11 +383,17 @@ fn missed_writes_are_sent_once() {
                 );
             }
         });
-        for (mode, level) in [("mixed", "eventual:quorum"), ("mixed", "eventual:one"), ("eventual", "eventual:one")] { cluster.stop(2);
+        for (mode, level) in [
+            ("mixed", "eventual:quorum"),
+            ("mixed", "eventual:one"),
+            ("eventual", "eventual:one"),
+        ] {
+            cluster.stop(2);
             sleep(DETECTION_TIME).await;
             for key in 0..WRITES {
                 let request = at_level(
-                    put(mode, &format!("{level}/{key}"), &"v".repeat(VALUE_BYTES)), level,
+                    put(mode, &format!("{level}/{key}"), &"v".repeat(VALUE_BYTES)),
+                    level,
                 );
                 cluster
                     .node(0)
@@ -401,7 +407,10 @@ fn missed_writes_are_sent_once() {
             cluster.start(2).await;
             sleep(TIMEOUT / 2).await;
             let percent = 100 * received.load(Ordering::Relaxed) / (WRITES * VALUE_BYTES);
-            assert!((100..160).contains(&percent), "{percent} % in {mode} at {level}");
+            assert!(
+                (100..160).contains(&percent),
+                "{percent} % in {mode} at {level}"
+            );
         }
     });
 }

@@ -21,7 +21,11 @@ enum FileChange {
 
 impl FileChange {
     fn apply(&self, bytes: &mut SparseBytes) {
-match self { Self::Write { offset, data } => bytes.write(*offset, data), Self::SetLen(len) => bytes.resize(*len), } }
+        match self {
+            Self::Write { offset, data } => bytes.write(*offset, data),
+            Self::SetLen(len) => bytes.resize(*len),
+        }
+    }
 
     /// Length of a file of `len` bytes after this change.
     fn len_after(&self, len: usize) -> usize {
@@ -64,7 +68,8 @@ match self { Self::Write { offset, data } => bytes.write(*offset, data), Self::S
 /// A file's bytes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Content {
-    live: SparseBytes, durable: SparseBytes,
+    live: SparseBytes,
+    durable: SparseBytes,
     unsynced: Vec<FileChange>,
     /// Synced changes that are lost once later ones are synced.
     withheld: Vec<FileChange>,
@@ -130,7 +135,8 @@ impl Content {
     /// Flips a bit in both the visible and the durable state.
     pub(super) fn flip_bit(&mut self, offset: usize, bit: u8) {
         for bytes in [&mut self.live, &mut self.durable] {
-            if offset < bytes.len() { bytes.edit_page(offset, |tail| tail[0] ^= 1 << (bit % 8));
+            if offset < bytes.len() {
+                bytes.edit_page(offset, |tail| tail[0] ^= 1 << (bit % 8));
             }
         }
     }
@@ -175,7 +181,9 @@ impl Content {
             let start = sector * SECTOR_BYTES;
             for number in &changes[..kept] {
                 let change = &self.unsynced[*number];
-bytes.edit_page(start, |tail| change.apply_to_sector(&mut tail[..SECTOR_BYTES], start));
+                bytes.edit_page(start, |tail| {
+                    change.apply_to_sector(&mut tail[..SECTOR_BYTES], start)
+                });
             }
         }
         bytes.resize(lens[rng.below(lens.len() as u64) as usize]);

@@ -645,10 +645,10 @@ impl DiskFile for SimFile {
             .state()?
             .check_file_faults(Operation::Read, self)?;
         let read = self.content()?.live().read(buffer, position(offset)?);
-read.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
-}
+        read.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    }
 
-fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
+    fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
         self.check_writable()?;
         let mut state = self.disk.state()?;
         let start = position(offset)?;

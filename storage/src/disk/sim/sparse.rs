@@ -37,7 +37,8 @@ impl SparseBytes {
         if len < self.len && !len.is_multiple_of(PAGE) {
             self.edit_page(len, |tail| tail.fill(0));
         }
-        self.pages.resize(len.div_ceil(PAGE), Bytes::from_static(&ZEROS));
+        self.pages
+            .resize(len.div_ceil(PAGE), Bytes::from_static(&ZEROS));
         self.len = len;
     }
 
@@ -59,7 +60,9 @@ impl SparseBytes {
         for (page, _, part) in parts(offset, data.len()) {
             let source = &data[part.clone()];
             if source.len() < PAGE {
-                self.edit_page(offset + part.start, |tail| tail[..source.len()].copy_from_slice(source));
+                self.edit_page(offset + part.start, |tail| {
+                    tail[..source.len()].copy_from_slice(source)
+                });
             } else if source == ZEROS.as_slice() {
                 self.pages[page] = Bytes::from_static(&ZEROS);
             } else {

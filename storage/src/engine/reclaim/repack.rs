@@ -17,6 +17,8 @@ const SIZE_PERCENT_MAX: u64 = 150;
 const QUIET_FLUSHED_BYTES_MAX: u64 = 1 << 20;
 /// A file is measured in the background only if it has this many times `reclaim_bytes_min`.
 const SIZE_FACTOR_MIN: u64 = 8;
+/// The deletes before a restart are unknown, so a file is measured once after this many quiet calls.
+const FIRST_PASS_QUIET_CALLS: u64 = 4;
 
 #[derive(Clone, Copy, Default)]
 enum Phase {
@@ -38,6 +40,8 @@ pub(super) struct Repacker {
     written_bytes: u64,
     /// The bytes that the engine had flushed at the previous [`Repacker::plan`].
     flushed_bytes: u64,
+    /// The calls of [`Repacker::plan`] that found the engine quiet.
+    quiet_calls: u64,
 }
 
 impl Repacker {
@@ -48,7 +52,9 @@ impl Repacker {
             flushed - std::mem::replace(&mut self.flushed_bytes, flushed) < QUIET_FLUSHED_BYTES_MAX;
         let used = file.reclaimer.used_bytes.load(Ordering::Relaxed);
         let written = file.pages.counts.bytes_written.load(Ordering::Relaxed);
-        let has_changed = written - self.written_bytes >= used / 4;
+        self.quiet_calls += u64::from(is_quiet);
+        let has_changed =
+            written - self.written_bytes >= used / 4 || self.quiet_calls == FIRST_PASS_QUIET_CALLS;
         let is_large = used / SIZE_FACTOR_MIN >= common.options.reclaim_bytes_min;
         let is_forced = scope == Reclaim::Everything;
         if matches!(self.phase, Phase::Idle) && (is_forced || is_quiet && is_large && has_changed) {
