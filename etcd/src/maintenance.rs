@@ -1,6 +1,7 @@
 //! `etcdserverpb.Maintenance`: status, alarms, hashes, snapshots and leader transfer.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use prost::Message;
 use quorate_gateway::access::Principal;
@@ -14,6 +15,7 @@ use quorate_proto::etcd::etcdserverpb::{
 use quorate_proto::internal::EtcdLook;
 use quorate_types::NodeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::pages::Pages;
@@ -26,6 +28,8 @@ use crate::admission::admit_etcd;
 /// The etcd version whose API is implemented.
 pub(super) const ETCD_VERSION: &str = "3.6.0";
 pub(super) const STORAGE_VERSION: &str = "3.6.0";
+/// How long Defragment waits for the local replica to catch up. The rest of its work needs no majority.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of snapshots and hashes in progress on a node. A snapshot takes a thread and twice
 /// the keyspace's size on disk until its client has read it.
 const FULL_READS_MAX: usize = 8;
@@ -127,6 +131,15 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<DefragmentResponse>, Status> {
         let deadline = deadline_of(request.metadata())?;
         let (reply, _) = self.0.query_state(EtcdLook::default(), deadline).await?;
+        // A follower may not have applied the preceding compaction yet. If it cannot, it frees what it can.
+        let latest = EtcdLook {
+            linearizable: true,
+            ..EtcdLook::default()
+        };
+        let _ = self
+            .0
+            .query_state(latest, Instant::now() + CATCH_UP_TIMEOUT)
+            .await;
         let defragmented = self.0.gateway.node().defragment().await;
         defragmented.map_err(|error| {
             Status::unavailable(format!("etcdserver: failed to defragment: {error}"))

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_storage::disk::{Disk, RealDisk, ReservedDisk, SimDisk};
-use quorate_storage::engine::{Engine, EngineError, EngineOptions, RangeTable, Reclaim};
+use quorate_storage::engine::{Changes, Engine, EngineError, EngineOptions, RangeTable, Reclaim};
 
 use crate::engine_kit::{DIR, Model, RANGE, finish_background_work, interval};
 
@@ -212,6 +212,73 @@ async fn deleting_and_reclaiming_on_a_full_disk_survive_power_failures() {
                 store.engine.size_bytes()
             );
             return;
+        }
+    }
+}
+
+/// The numbers of puts and of deletes. No put may have lost its value.
+fn count_writes(changes: &Changes) -> [u64; 2] {
+    let (all, mut counts) = (Bytes::new(), [0; 2]);
+    let walked = changes.walk((&all, &all), usize::MAX, &mut |write| {
+        assert!(write.version().is_none_or(|it| !it.value.is_empty()));
+        counts[usize::from(write.is_delete())] += 1;
+    });
+    walked.unwrap();
+    counts
+}
+
+#[tokio::test(start_paused = true)]
+async fn compaction_on_a_full_disk_frees_the_values_of_its_revision_and_keeps_its_deletes() {
+    const KEYS: u64 = 400;
+    for (is_flushed, operations) in [
+        (false, 9_999),
+        (true, 9_999),
+        (true, 5),
+        (true, 20),
+        (true, 40),
+    ] {
+        let disk = finite_disk();
+        let mut store = Store::open(&disk, Model::default());
+        store.put(0..KEYS, 3_500);
+        store.flush().await.unwrap();
+        // One revision replaces the first key, keeps the second, and deletes the others.
+        let mut changes = vec![store.model.put(0, "new".into())];
+        let revision = store.model.revision;
+        changes.extend((2..KEYS).map(|key| store.model.write(key, 0, None)));
+        store.table.apply(store.model.position, changes);
+        store.put(1..3, 10);
+        disk.leave_free(0);
+        if is_flushed {
+            store.flush().await.unwrap();
+        }
+        store.model.set_floor(revision);
+        store.table.compact(revision);
+        store.put(3..4, 10);
+        store.flush().await.unwrap();
+        disk.fail_power_after(operations);
+        let reclaimed = store.engine.reclaim_space(Reclaim::Everything).await;
+        assert!(disk.is_powered_off() || reclaimed.is_ok(), "{reclaimed:?}");
+
+        let store = Store::open(&disk.power_cut(operations), store.model);
+        store
+            .engine
+            .reclaim_space(Reclaim::Everything)
+            .await
+            .unwrap();
+        let size = store.engine.size_bytes();
+        assert!(size < MIB / 4, "{size} after {operations}, {is_flushed}");
+        let copy = Store::open(&SimDisk::new(), store.model.clone());
+        copy.table.import(store.table.export().unwrap()).unwrap();
+        for store in [store, copy] {
+            store.check(KEYS);
+            let table = &store.table;
+            assert_eq!(
+                count_writes(&table.changes(revision - 1).unwrap()),
+                [4, KEYS - 2]
+            );
+            assert_eq!(count_writes(&table.versions().unwrap()), [5, 0]);
+            let before = table.get_at(&store.model.key(9), revision - 1);
+            assert!(matches!(before, Err(EngineError::BelowFloor { .. })));
         }
     }
 }

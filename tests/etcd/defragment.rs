@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::raw_http::send;
+use super::raw_http::{read_response, send, start_request};
 use crate::harness::{Cluster, free_address};
 
 const MIB: u64 = 1 << 20;
@@ -36,18 +36,31 @@ async fn defragment_shrinks_files_that_can_then_be_inspected_and_salvaged() {
     let [size, in_use] = defragment();
     assert!(9 * MIB < in_use && in_use <= size, "{in_use} of {size}");
 
-    call(
+    let deleted = call(
         "kv/deleterange",
-        json!({"key": "a000", "range_end": "a038"}),
+        json!({"key": "a000", "range_end": "a039"}),
     );
-    // A compaction keeps the values that its own revision deleted.
-    let deleted = call("kv/deleterange", json!({"key": "a038"}));
-    call(
-        "kv/compaction",
-        json!({"revision": deleted["header"]["revision"]}),
-    );
+    let revision = &deleted["header"]["revision"];
+    // The deleted values reach the history on disk before the compaction.
+    assert!(defragment()[1] > 9 * MIB);
+    call("kv/compaction", json!({"revision": revision}));
     let [size, in_use] = defragment();
     assert!(in_use <= size && size < 2 * MIB, "{in_use} of {size}");
+
+    cluster.node(1).kill();
+    cluster.node(1).start();
+    cluster.ready().await;
+    let watch =
+        json!({"key": "a000", "range_end": "a040", "start_revision": revision, "prev_kv": true});
+    let watch = json!({"create_request": watch}).to_string();
+    let stream = start_request(&etcd, "POST /v3/watch", &watch, true).unwrap();
+    let lines = read_response(stream).unwrap().lines(2).unwrap();
+    let deletes: Vec<Value> = (0..39)
+        .map(|number| json!({"key": format!("a{number:03}"), "mod_revision": revision}))
+        .map(|row| json!({"type": "DELETE", "kv": row}))
+        .collect();
+    let response: Value = serde_json::from_str(&lines[1]).unwrap();
+    assert_eq!(response["result"]["events"], json!(deletes), "{response}");
 
     cluster.node(1).kill();
     let [dir, to] = ["node-1", "new"].map(|name| cluster.dir().join(name).display().to_string());

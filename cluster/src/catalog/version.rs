@@ -101,6 +101,8 @@ pub const SCAN_SIBLINGS_VERSION: ClusterVersion = ClusterVersion(9);
 pub const REQUEST_DIGESTS_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes enforce the limits that a change of an etcd keyspace carries.
 pub const ETCD_LIMITS_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on all nodes free the values that the compacted revision of an etcd keyspace has superseded.
+pub const FULL_COMPACTION_VERSION: ClusterVersion = ClusterVersion(10);
 /// From this version on all nodes accept contexts that record the range that issued them.
 pub const CONTEXT_SOURCE_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes remove the amounts of an expired counter together.

@@ -248,6 +248,10 @@ impl Store for StagedStore<'_> {
         self.table.set_floor(floor.0);
     }
 
+    fn compact(&mut self, floor: Revision) {
+        self.table.compact(floor.0);
+    }
+
     fn keep_history(&mut self, keep: bool) {
         self.table.set_history(keep);
     }

@@ -34,6 +34,10 @@ pub trait Store {
     fn delete(&mut self, key: Bytes, revision: Revision);
     /// Allows garbage collection of versions superseded at or below `floor`.
     fn collect_below(&mut self, floor: Revision);
+    /// As [`Store::collect_below`], but a store that serves watches keeps the events of `floor` itself.
+    fn compact(&mut self, floor: Revision) {
+        self.collect_below(floor);
+    }
     /// Sets whether superseded versions are kept from now on.
     fn keep_history(&mut self, keep: bool);
 }

@@ -68,6 +68,7 @@ async fn propose(world: &SharedWorld, request: Request) -> Option<EtcdOutcome> {
         operation: Some(Operation::Etcd(EtcdCommand {
             prefix: prefix(world, node)?,
             request: Some(request),
+            compacts_fully: true,
             limits: Some(quorate_raft::machine::etcd::ETCD_LIMITS),
         })),
         ..Command::default()

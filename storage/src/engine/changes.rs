@@ -110,7 +110,7 @@ impl RangeTable {
         let mut state = self.range.state.write();
         self.check_readable(&state)?;
         let floor = state.effective_floor();
-        let above = after.unwrap_or(floor);
+        let above = after.unwrap_or(state.read_floor());
         if above < floor {
             return Err(EngineError::BelowFloor {
                 asked: above,

@@ -111,6 +111,7 @@ impl Export {
                 interval,
                 last_revision: 0,
                 floor: 0,
+                read_floor: 0,
                 keeps_history: true,
                 has_ended: false,
                 ancestors: Vec::new(),

@@ -256,6 +256,7 @@ pub(super) enum Target {
 pub(super) struct Destination {
     range: u64,
     floor: u64,
+    read_floor: u64,
     /// The lowest name of a new history run.
     through: u64,
     target: Target,
@@ -269,6 +270,7 @@ impl Destination {
         Self {
             range,
             floor: meta.floor,
+            read_floor: meta.read_floor,
             through: ancestors.fold(last_revision, u64::max),
             target,
         }
@@ -322,6 +324,7 @@ pub(super) fn write_rows<'a>(
     Destination {
         range,
         floor,
+        read_floor,
         through,
         target,
     }: Destination,
@@ -334,6 +337,7 @@ pub(super) fn write_rows<'a>(
         index: &mut tables.index,
         range,
         floor,
+        read_floor,
         buffer: Vec::new(),
         appends: Vec::new(),
         copied_bytes: 0,
@@ -400,6 +404,7 @@ struct RowWriter<'f, 't> {
     index: &'f mut Entries<'t>,
     range: u64,
     floor: u64,
+    read_floor: u64,
     buffer: Vec<u8>,
     /// Keys and records for the delta run. They are written after the step's lookups, because each
     /// cache miss makes redb write out a dirty page, which would be the run's unfinished leaf.
@@ -464,15 +469,16 @@ impl<'f> RowWriter<'f, '_> {
                 return Ok(());
             }
             if let Some(version) = slot.version() {
-                self.run
-                    .add(key, to_record(&version, slot.author), ending(at))?;
+                let record =
+                    to_record(&version, slot.author).superseded(ending(at), self.read_floor);
+                self.run.add(key, record, ending(at))?;
             }
         }
         if let Some(old) = old
             && ending(0).revision > self.floor
         {
             self.copied_bytes += old.value().len() as u64 * SPACE_FACTOR;
-            let record = record::decode(key, old.value())?;
+            let record = record::decode(key, old.value())?.superseded(ending(0), self.read_floor);
             self.run.add(key, record, ending(0))?;
         }
         Ok(())

@@ -185,15 +185,7 @@ impl<'h, 't> RunWriter<'h, 't> {
         if !self.block.is_empty() && self.block.len() + bytes > BLOCK_BYTES_MAX {
             self.end_block()?;
         }
-        if self.block.is_empty() {
-            self.block.push(RECORD_VERSION);
-        }
-        for slice in [key, &self.record] {
-            let len = u32::try_from(slice.len()).expect("keys and values are far below 4 GiB");
-            self.block.extend(len.to_le_bytes());
-        }
-        self.block.extend_from_slice(key);
-        self.block.extend_from_slice(&self.record);
+        push_frame(&mut self.block, key, &self.record);
         self.last.0.clear();
         self.last.0.extend_from_slice(key);
         self.last.1 = !revision;
@@ -228,6 +220,19 @@ impl<'h, 't> RunWriter<'h, 't> {
         }
         self.end_block()
     }
+}
+
+/// Appends an encoded record to a block, which may be empty.
+pub(super) fn push_frame(block: &mut Vec<u8>, key: &[u8], record: &[u8]) {
+    if block.is_empty() {
+        block.push(RECORD_VERSION);
+    }
+    for slice in [key, record] {
+        let len = u32::try_from(slice.len()).expect("keys and values are far below 4 GiB");
+        block.extend(len.to_le_bytes());
+    }
+    block.extend_from_slice(key);
+    block.extend_from_slice(record);
 }
 
 /// A parsed block.

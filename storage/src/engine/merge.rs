@@ -101,6 +101,7 @@ fn merge(
         position: Some(Position::default()),
         last_revision: left_meta.last_revision.max(right_meta.last_revision),
         floor,
+        read_floor: left_meta.read_floor.max(right_meta.read_floor),
         keeps_history: left_meta.keeps_history && right_meta.keeps_history,
         ancestors,
         ..left_meta.clone()

@@ -55,6 +55,8 @@ pub(super) struct State {
     pub(super) applied: Option<Position>,
     pub(super) last_revision: u64,
     pub(super) floor: u64,
+    /// A lower bound on [`State::read_floor`]. At most one above `floor`.
+    pub(super) compacted: u64,
     pub(super) keeps_history: bool,
     /// Set once the range is dropped. Writes are then ignored.
     pub(super) dropped: bool,
@@ -131,6 +133,11 @@ impl FlushJob {
 
 impl State {
     /// Versions superseded at or below this revision cannot be read.
+    pub(super) fn read_floor(&self) -> u64 {
+        self.effective_floor().max(self.compacted)
+    }
+
+    /// Writes at or below this revision cannot be listed.
     pub(super) fn effective_floor(&self) -> u64 {
         if self.keeps_history {
             self.floor
@@ -186,6 +193,7 @@ impl State {
             interval: interval.clone(),
             last_revision: self.last_revision,
             floor: self.effective_floor(),
+            read_floor: self.read_floor(),
             keeps_history: self.keeps_history,
             has_ended: self.has_ended,
             ancestors: self.ancestors_above(self.effective_floor()),
@@ -216,6 +224,7 @@ impl State {
         self.applied = meta.and_then(|meta| meta.position);
         self.last_revision = meta.map_or(0, |meta| meta.last_revision);
         self.floor = meta.map_or(0, |meta| meta.floor);
+        self.compacted = meta.map_or(0, |meta| meta.read_floor);
         self.keeps_history = meta.is_none_or(|meta| meta.keeps_history);
         self.has_ended = meta.is_some_and(|meta| meta.has_ended);
         self.ancestors = meta.map_or([].into(), |meta| meta.ancestors.clone().into());
@@ -239,6 +248,7 @@ impl Range {
             applied: None,
             last_revision: 0,
             floor: 0,
+            compacted: 0,
             keeps_history: true,
             dropped: false,
             has_ended: false,

@@ -56,16 +56,22 @@ impl Record<'_> {
         }
     }
 
+    /// The record as the history keeps it: without its value if no read can return that.
+    pub(super) fn superseded(self, ending: Ending, read_floor: u64) -> Self {
+        if ending.revision > read_floor {
+            self
+        } else {
+            self.without_value()
+        }
+    }
+
+    fn without_value(self) -> Self {
+        Self { value: &[], ..self }
+    }
+
     /// The version with an empty value, for keys-only reads.
     pub(super) fn version_without_value(&self) -> Version {
-        Version {
-            value: Bytes::new(),
-            ..Record {
-                value: &[],
-                ..*self
-            }
-            .version()
-        }
+        self.without_value().version()
     }
 
     /// Encodes the record for storage under `key`, replacing the contents of `out`.
@@ -186,8 +192,10 @@ pub struct RangeMeta {
     pub interval: (Bytes, Bytes),
     /// Highest revision up to that position.
     pub last_revision: u64,
-    /// Oldest revision that can be read.
+    /// The writes after this revision can be listed.
     pub floor: u64,
+    /// Oldest revision that can be read: `floor`, or the next one after [`super::RangeTable::compact`].
+    pub read_floor: u64,
     /// Whether superseded versions are kept.
     pub keeps_history: bool,
     /// Whether successor ranges have taken over the keys, leaving only the log position and
@@ -210,6 +218,7 @@ const HAS_POSITION: u8 = 1;
 const KEEPS_HISTORY: u8 = 2;
 const HAS_ENDED: u8 = 4;
 const HAS_ANCESTORS: u8 = 8;
+const IS_COMPACTED: u8 = 16;
 
 impl RangeMeta {
     /// Encodes the record for storage under `key` in the metadata table.
@@ -223,6 +232,15 @@ impl RangeMeta {
         };
         out[1] |= if self.keeps_history { KEEPS_HISTORY } else { 0 };
         out[1] |= if self.has_ended { HAS_ENDED } else { 0 };
+        debug_assert!(
+            self.read_floor - self.floor <= 1,
+            "one flag must describe the read floor"
+        );
+        out[1] |= if self.read_floor > self.floor {
+            IS_COMPACTED
+        } else {
+            0
+        };
         out[1] |= if self.ancestors.is_empty() {
             0
         } else {
@@ -275,6 +293,7 @@ impl RangeMeta {
             last_revision,
             floor,
             interval,
+            read_floor: floor.saturating_add(u64::from(flags & IS_COMPACTED != 0)),
             keeps_history: flags & KEEPS_HISTORY != 0,
             has_ended: flags & HAS_ENDED != 0,
             ancestors,
@@ -454,6 +473,7 @@ mod tests {
             interval: (Bytes::from_static(b"a"), Bytes::new()),
             last_revision: 77,
             floor: 5,
+            read_floor: 6,
             keeps_history: true,
             has_ended: true,
             ancestors: [3, 5]

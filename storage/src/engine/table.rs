@@ -61,7 +61,7 @@ impl RangeTable {
 
     /// The oldest readable revision. If history is disabled, this is the latest revision.
     pub fn floor(&self) -> u64 {
-        self.range.state.read().effective_floor()
+        self.range.state.read().read_floor()
     }
 
     /// Reads a caller metadata value: the most recently staged one, or else the one in the file.
@@ -169,6 +169,15 @@ impl RangeTable {
     pub fn set_floor(&self, revision: u64) {
         let mut state = self.range.state.write();
         state.floor = state.floor.max(revision);
+    }
+
+    /// As [`RangeTable::set_floor`], but [`RangeTable::changes`] can still list the writes of `revision` itself.
+    /// The versions that it superseded lose only their values. Not for a range with indexes, whose entries
+    /// are found by value.
+    pub fn compact(&self, revision: u64) {
+        let mut state = self.range.state.write();
+        state.floor = state.floor.max(revision.saturating_sub(1));
+        state.compacted = state.compacted.max(revision);
     }
 
     /// Whether the writer should call [`RangeTable::freeze`] now, because memory is scarce or
@@ -441,7 +450,7 @@ impl RangeTable {
         if !self.range.contains(key) {
             return Ok(Vec::new());
         }
-        let floor = state.effective_floor();
+        let floor = state.read_floor();
         let layers = state.layers.iter().rev().map(|layer| layer.table.as_ref());
         let mut entries = Vec::new();
         for table in std::iter::once(&state.active).chain(layers) {
@@ -560,7 +569,7 @@ impl RangeTable {
 }
 
 pub(super) fn check_floor(state: &State, at: Option<u64>) -> Result<(), EngineError> {
-    let floor = state.effective_floor();
+    let floor = state.read_floor();
     match at {
         Some(requested) if requested < floor => Err(EngineError::BelowFloor {
             asked: requested,

@@ -128,6 +128,7 @@ impl Replicas {
         let outcome = self.apply(Operation::Etcd(EtcdCommand {
             prefix: "/".into(),
             request: Some(etcd_command::Request::Txn(txn)),
+            compacts_fully: false,
             limits,
         }));
         let ApplyOutcome::Etcd(outcome) = outcome else {

@@ -145,8 +145,14 @@ impl Machine {
         let revisions = self.etcd.get_or_insert_default();
         let response = match command.request {
             Some(Request::Compact(compact)) => match revisions.compact(compact.revision) {
-                Ok(floor) => {
+                Ok(floor) if command.compacts_fully => {
                     self.floor = self.floor.max(floor);
+                    store.compact(self.floor);
+                    Ok(None)
+                }
+                Ok(floor) => {
+                    // Older nodes keep the revision's events only together with the values that it superseded.
+                    self.floor = self.floor.max(Revision(floor.0.saturating_sub(1)));
                     store.collect_below(self.floor);
                     Ok(None)
                 }

@@ -115,7 +115,7 @@ impl Revisions {
         self.is_dirty = true;
     }
 
-    /// Drops the revisions before `requested`. Returns the new garbage collection floor, as a log revision.
+    /// Drops the revisions before `requested`. Returns its log revision.
     pub(super) fn compact(&mut self, requested: i64) -> Result<Revision, EtcdRefusal> {
         let compacted = self.compacted;
         if requested <= compacted {
@@ -132,8 +132,7 @@ impl Revisions {
         }
         self.compacted = requested;
         self.is_dirty = true;
-        // Keep the events of the revision itself available to watches.
-        Ok(Revision(log_revision.0.saturating_sub(1)))
+        Ok(log_revision)
     }
 
     /// Returns the metadata records that changed since the last call.

@@ -116,6 +116,7 @@ impl Keyspace {
             prefix: Bytes::from_static(PREFIX),
             request: Some(request),
             limits: Some(ETCD_LIMITS),
+            compacts_fully: true,
         };
         match self.apply(Operation::Etcd(command)).outcome {
             ApplyOutcome::Etcd(outcome) => (outcome.revision, outcome.response),
