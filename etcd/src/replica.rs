@@ -16,10 +16,10 @@ use quorate_proto::internal::{
     Command, EtcdAnswer, EtcdCall, EtcdKept, EtcdLease, EtcdLeaseLook, EtcdLeases, EtcdLook,
     EtcdLooked, EtcdRefused,
 };
-use quorate_raft::Group;
 use quorate_raft::machine::etcd::{EtcdOutcome, RangeResponseBuilder, Revisions, Span, key_value};
 use quorate_raft::machine::leases::LeaseKey;
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
+use quorate_raft::{Group, KeyCounter};
 use quorate_storage::engine::{EngineError, ScanRequest};
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{LeaseId, NodeId, RangeId, Revision, boxed_future};
@@ -325,8 +325,8 @@ async fn range(
                 Ok(true) => tokio::task::yield_now().await,
                 Ok(false) => return Ok(scan.answer.finish(current)),
                 // The revision was compacted during the read: resolve the requested revision again.
-                Err(Unserved::Elsewhere { .. }) => break,
-                Err(unserved) => return Err(unserved),
+                Err(EngineError::BelowFloor { .. }) => break,
+                Err(error) => return Err(error.into()),
             }
         }
     }
@@ -368,6 +368,8 @@ struct RangeScan<'a> {
     /// The total size of the rows read for the response.
     bytes: usize,
     keeps_values: bool,
+    /// Counts the whole span, if the response is complete before the scan.
+    counter: KeyCounter<'a>,
     answer: RangeResponseBuilder<'a>,
 }
 
@@ -384,6 +386,7 @@ impl<'a> RangeScan<'a> {
         RangeScan {
             group,
             prefix,
+            counter: group.count_keys(start.clone()..end.clone(), at),
             // The store is empty before its first change.
             next: (!span.is_empty() && at > Revision::ZERO).then_some(start),
             end,
@@ -395,11 +398,25 @@ impl<'a> RangeScan<'a> {
     }
 
     /// Reads one page. Returns false if it was the last.
-    fn step(&mut self) -> Result<bool, Unserved> {
-        let Some(start) = self.next.take() else {
-            return Ok(false);
-        };
-        let keys_only = self.answer.only_counts();
+    fn step(&mut self) -> Result<bool, EngineError> {
+        if self.answer.rows_needed() > 0
+            && let Some(start) = self.next.take()
+        {
+            self.read_rows(start)?;
+        }
+        if self.next.is_none() || self.answer.rows_needed() > 0 {
+            return Ok(self.next.is_some());
+        }
+        if self.answer.counts_all() {
+            let Some(count) = self.counter.step()? else {
+                return Ok(true);
+            };
+            self.answer.set_count(count);
+        }
+        Ok(false)
+    }
+
+    fn read_rows(&mut self, start: Bytes) -> Result<(), EngineError> {
         let page = self.group.table().scan(&ScanRequest {
             start,
             end: self.end.clone(),
@@ -407,17 +424,9 @@ impl<'a> RangeScan<'a> {
             at: Some(self.at.0),
             rows_max: self.answer.rows_needed().min(PAGE_ROWS),
             bytes_max: PAGE_BYTES,
-            keys_only,
-        });
-        let page = page.map_err(|error| match error {
-            EngineError::BelowFloor { .. } => Unserved::Elsewhere { hint: None },
-            other => Unserved::from(other),
+            keys_only: false,
         })?;
         for (key, version) in page.rows {
-            if keys_only {
-                self.answer.count();
-                continue;
-            }
             let key = key.slice(self.prefix.len().min(key.len())..);
             let row = key_value(key, version)?;
             self.bytes += row.key.len();
@@ -426,7 +435,7 @@ impl<'a> RangeScan<'a> {
             }
             self.answer.push(row);
         }
-        self.next = page.resume.filter(|_| self.answer.rows_needed() > 0);
-        Ok(self.next.is_some())
+        self.next = page.resume;
+        Ok(())
     }
 }

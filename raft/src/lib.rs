@@ -10,6 +10,7 @@ pub mod machine;
 mod node;
 pub mod salvage;
 
+pub use consensus::key_counts::KeyCounter;
 pub use consensus::recent_events::{Event, EventFilter, EventPosition, Subscriber, WindowRead};
 pub use consensus::runtime::seed_thread;
 pub use consensus::state_machine::AppliedState;

@@ -3,6 +3,7 @@
 
 pub(crate) mod append_batching;
 mod congestion;
+pub(crate) mod key_counts;
 pub(crate) mod lease_wait;
 pub(crate) mod log_conflict;
 pub(crate) mod log_store;

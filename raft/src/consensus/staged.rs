@@ -9,6 +9,7 @@ use quorate_storage::engine::{
 };
 use quorate_types::{Author, Revision};
 
+use crate::consensus::key_counts::KeyCounts;
 use crate::consensus::recent_events::{self, Event};
 use crate::machine::Store;
 
@@ -36,6 +37,8 @@ pub(super) struct StagedStore<'a> {
     pub(super) changed: bool,
     /// Events for subscribers, or `None` if there are none.
     pub(super) events: Option<Vec<Event>>,
+    /// The cache to keep current, if the replica has one.
+    pub(super) key_counts: Option<&'a mut KeyCounts>,
 }
 
 impl<'a> StagedStore<'a> {
@@ -51,12 +54,14 @@ impl<'a> StagedStore<'a> {
             position: None,
             changed: false,
             events: has_subscribers.then(Vec::new),
+            key_counts: None,
         }
     }
 
     pub(super) fn finish_entry(&mut self, position: Position) -> Result<(), EngineError> {
         self.changed |= !self.entry_changes.is_empty();
         self.record_events()?;
+        self.update_key_counts()?;
         self.completed.append(&mut self.entry_changes);
         self.entry_changes_by_key.clear();
         self.position = Some(position);
@@ -80,6 +85,29 @@ impl<'a> StagedStore<'a> {
         };
         recent_events::append_entry_events(changes, existed, &mut events)?;
         self.events = Some(events);
+        Ok(())
+    }
+
+    /// Reports the keys that the entry has created or deleted.
+    fn update_key_counts(&mut self) -> Result<(), EngineError> {
+        let Some(counts) = self.key_counts.take() else {
+            return Ok(());
+        };
+        self.publish();
+        for (key, index) in &self.entry_changes_by_key {
+            let (revision, exists) = match &self.entry_changes[*index] {
+                Change::Put { version, .. } => (version.revision, true),
+                Change::Delete { revision, .. } => (*revision, false),
+            };
+            let existed = match counts.exists(key) {
+                Some(existed) => existed,
+                None => self.table.get(key)?.is_some(),
+            };
+            if exists != existed {
+                counts.record(key, revision, exists);
+            }
+        }
+        self.key_counts = Some(counts);
         Ok(())
     }
 

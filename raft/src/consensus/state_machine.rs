@@ -18,6 +18,7 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{LeaseId, Revision};
 use tokio::sync::watch;
 
+use crate::consensus::key_counts::SharedKeyCounts;
 use crate::consensus::lease_wait::LeaseWait;
 use crate::consensus::recent_events::{self, EventFeed};
 use crate::consensus::snapshot::SnapshotData;
@@ -94,6 +95,8 @@ pub(crate) fn members_record(members: Membership) -> (Bytes, Bytes) {
 pub struct SharedState {
     pub(crate) table: RangeTable,
     pub(crate) machine: Arc<DiskMutex<Machine>>,
+    /// Locked after `machine`.
+    pub(crate) key_counts: Arc<SharedKeyCounts>,
     pub(crate) applied: watch::Sender<AppliedState>,
     pub(crate) feed: EventFeed,
     pub(crate) hook: Option<ChangeHook>,
@@ -125,6 +128,7 @@ impl RangeMachine {
             shared: SharedState {
                 table,
                 machine: Arc::default(),
+                key_counts: Arc::default(),
                 applied: watch::Sender::default(),
                 feed: EventFeed::default(),
                 hook,
@@ -257,6 +261,7 @@ impl RangeMachine {
         let (closed, complete) = (machine.closed(), machine.complete_revision());
         let mut shared = self.shared.machine.lock();
         *shared = machine;
+        *self.shared.key_counts.lock() = None;
         if !is_planted(Bug::FeedOverSnapshot) {
             self.shared.feed.restart(closed, complete);
         }
@@ -354,7 +359,9 @@ impl RangeMachine {
         let mut machine = self.shared.machine.lock();
         let complete_before = machine.complete_revision();
         let feed = &self.shared.feed;
+        let mut key_counts = self.shared.key_counts.lock();
         let mut store = StagedStore::new(&self.shared.table, feed.is_active());
+        store.key_counts = key_counts.as_deref_mut();
         let mut entries = std::mem::take(batch).into_iter();
         while store.io_bytes < APPLY_BATCH_BYTES_MAX
             && let Some((entry, responder)) = entries.next()
@@ -407,6 +414,7 @@ impl RangeMachine {
         if let Some(events) = store.events {
             feed.push(events, machine.complete_revision());
         }
+        drop(key_counts);
         drop(machine);
         let changed_index = self.shared.applied.borrow().changed_index;
         self.publish_with((!changed).then_some(changed_index));

@@ -51,6 +51,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
+use crate::consensus::key_counts::KeyCounter;
 use crate::consensus::network::ReplicationState;
 use crate::consensus::pace::Pace;
 use crate::consensus::recent_events::Subscriber;
@@ -664,6 +665,11 @@ impl Group {
             Some(revisions) => read(revisions),
             None => read(&Revisions::default()),
         }
+    }
+
+    /// Starts to count the stored keys that existed at a revision. All writes up to it must have been applied.
+    pub fn count_keys(&self, keys: std::ops::Range<Bytes>, at: Revision) -> KeyCounter<'_> {
+        KeyCounter::new(&self.shared.table, &self.shared.key_counts, keys, at)
     }
 
     /// All leases that this range owns, as applied on this replica.

@@ -1,6 +1,6 @@
 //! An etcd keyspace under leader kills, power cuts, partitions and snapshots. Each acknowledged change has a
 //! unique revision, at which every replica returns it until compaction, and all replicas have the same
-//! revision counter. Includes a planted bug that the test must detect.
+//! revision counter. Counts of keys are exact. Includes a planted bug that the test must detect.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,11 +14,12 @@ use quorate_proto::etcd::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op,
 };
 use quorate_proto::internal::etcd_command::Request;
-use quorate_proto::internal::{Command, EtcdCommand, command::Operation};
+use quorate_proto::internal::{Command, EtcdCommand, LeaseGrant, command::Operation};
 use quorate_raft::Group;
 use quorate_raft::machine::ApplyOutcome;
 use quorate_raft::machine::etcd::{EtcdOutcome, Revisions, key_value};
 use quorate_types::planted::Bug;
+use quorate_types::prefix_end;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -27,6 +28,7 @@ use crate::simulation::world::{RECOVERY_TIMEOUT, Settings, SharedWorld, assert_d
 
 const WRITERS: u64 = 6;
 const KEYS: u64 = 8;
+const LEASED_KEYS: u64 = 30;
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum number of revisions that a compaction retains.
 const KEPT_REVISIONS: u64 = 40;
@@ -54,7 +56,7 @@ impl Ledger {
 }
 
 fn key(number: u64) -> Bytes {
-    Bytes::from(format!("key-{number}"))
+    Bytes::from(format!("key-{number:02}"))
 }
 
 fn prefix(world: &SharedWorld, node: usize) -> Option<Bytes> {
@@ -184,6 +186,67 @@ async fn write(world: SharedWorld, ledger: Arc<Ledger>, writer: u64) {
     }
 }
 
+/// Puts a key that soon expires with its lease.
+async fn put_leased(world: &SharedWorld, id: u64) -> Option<EtcdOutcome> {
+    let grant = LeaseGrant {
+        id,
+        ttl: 200_000,
+        owner: 0,
+    };
+    let command = Command {
+        operation: Some(Operation::LeaseGrant(grant)),
+        ..Command::default()
+    };
+    let group = world.group(world.leader()?)?;
+    group
+        .propose(command, deadline_in(REQUEST_TIMEOUT))
+        .await
+        .ok()?;
+    let leased = PutRequest {
+        lease: id.cast_signed(),
+        ..put(key(KEYS + id % LEASED_KEYS), Bytes::new())
+    };
+    propose(world, Request::Put(leased)).await
+}
+
+/// Compares a count at a recent revision with reads of single keys. Returns `None` if the node cannot serve it.
+fn check_count(world: &SharedWorld, node: usize) -> Option<()> {
+    let (group, prefix) = (world.group(node)?, prefix(world, node)?);
+    let age = world.random_below(KEPT_REVISIONS).cast_signed();
+    let at = group
+        .etcd(|it| it.to_log_revision(it.current() - age))
+        .ok()?;
+    let stored = |number| Bytes::from([&prefix[..], &key(number)[..]].concat());
+    let (first, mut expected) = (world.random_below(KEYS), 0);
+    for number in first..KEYS + LEASED_KEYS {
+        expected += usize::from(group.table().get_at(&stored(number), at.0).ok()?.is_some());
+    }
+    let mut counter = group.count_keys(stored(first)..prefix_end(&prefix), at);
+    let count = loop {
+        if let Some(count) = counter.step().ok()? {
+            break count;
+        }
+    };
+    if count != expected {
+        world.report_violation(format!(
+            "node {node} counts {count} keys at {at}, not {expected}"
+        ));
+    }
+    Some(())
+}
+
+async fn count_keys(world: SharedWorld, ledger: Arc<Ledger>) {
+    let mut lease = 0;
+    while !ledger.stop.load(Ordering::Relaxed) {
+        lease += 1;
+        put_leased(&world, lease).await;
+        for node in world.all() {
+            check_count(&world, node);
+        }
+        tokio::time::sleep(Duration::from_millis(30)).await;
+    }
+}
+
 async fn inject_fault(world: &SharedWorld) {
     tokio::time::sleep(Duration::from_millis(300 + world.random_below(1_000))).await;
     match world.random_below(4) {
@@ -230,7 +293,8 @@ async fn etcd(world: SharedWorld) {
     let ledger = Arc::new(Ledger::default());
     let writers =
         (0..WRITERS).map(|writer| tokio::spawn(write(world.clone(), ledger.clone(), writer)));
-    let writers: Vec<_> = writers.collect();
+    let mut writers: Vec<_> = writers.collect();
+    writers.push(tokio::spawn(count_keys(world.clone(), ledger.clone())));
     for _ in 0..6 {
         inject_fault(&world).await;
     }

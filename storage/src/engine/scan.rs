@@ -108,6 +108,14 @@ impl ScanSpec {
         }
     }
 
+    /// Skips the history if nothing was written after the scan's revision. The last runs can have higher names.
+    pub(super) fn given_last_revision(self, last_revision: u64) -> Self {
+        Self {
+            at: self.at.filter(|at| *at < last_revision),
+            ..self
+        }
+    }
+
     fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
     }

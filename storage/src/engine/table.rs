@@ -418,6 +418,7 @@ impl RangeTable {
     pub fn maintenance_scan(&self, request: &ScanRequest) -> Result<ScanPage, EngineError> {
         let state = self.state()?;
         let spec = ScanSpec::new(state.lineage(self.range.id), &self.range.interval, request);
+        let spec = spec.given_last_revision(state.last_revision);
         check_floor(&state, request.at)?;
         let layers = state.tables_newest_first();
         let view = state.view.clone();

@@ -98,14 +98,17 @@ impl<'a> RangeResponseBuilder<'a> {
         }
     }
 
-    /// The maximum number of rows still needed. 0 means that the response is complete.
+    /// The number of rows to read next, at most. 0 means that further rows would only be counted.
     pub fn rows_needed(&self) -> usize {
         let limit = usize::try_from(self.request.limit).unwrap_or(0);
-        match self.is_page && limit > 0 && self.is_key_order() {
-            true if self.more => 0,
-            // One extra row shows whether there are more.
-            true => limit.saturating_add(1).saturating_sub(self.rows.len()),
-            false => usize::MAX,
+        if self.request.count_only || (self.is_full() && self.more) {
+            0
+        } else if limit > 0 && self.is_key_order() {
+            // One extra row shows whether there are more. Reads double while filters reject their rows.
+            let rejected = usize::try_from(self.count).unwrap_or(usize::MAX) - self.rows.len();
+            (limit - self.rows.len()).saturating_add(1).max(rejected)
+        } else {
+            usize::MAX
         }
     }
 
@@ -118,14 +121,14 @@ impl<'a> RangeResponseBuilder<'a> {
         limit > 0 && self.is_key_order() && self.rows.len() >= limit
     }
 
-    /// Whether further rows are only counted, so that their values need not be read.
-    pub fn only_counts(&self) -> bool {
-        self.request.count_only || (self.is_full() && self.more)
+    /// Whether the response must count the rows that it does not need.
+    pub fn counts_all(&self) -> bool {
+        self.request.count_only || !self.is_page
     }
 
-    /// Counts a row without its value.
-    pub fn count(&mut self) {
-        self.count += 1;
+    /// Sets the number of keys in the whole span, after the last row was added.
+    pub fn set_count(&mut self, count: usize) {
+        self.count = count as i64;
     }
 
     /// Adds a row.
