@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_proto::internal::{Command, LeaseRenew, command};
 use quorate_types::LeaseId;
 use quorate_types::limits::KEEP_ALIVES_MAX;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -15,6 +15,8 @@ use crate::machine::ApplyOutcome;
 
 /// Time to collect keep-alives into a batch. They are not latency-sensitive.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
+/// A batch of this many requests is worth an entry at once. A delay would only limit the rate of its clients.
+const PROMPT_BATCH_REQUESTS: usize = 16;
 /// Timeout for committing a batch.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -35,9 +37,22 @@ struct State {
 #[derive(Default)]
 pub(crate) struct Renewals {
     state: Mutex<State>,
+    /// Notified when [`PROMPT_BATCH_REQUESTS`] are waiting.
+    filled: Notify,
 }
 
 impl Renewals {
+    /// Waits until the next batch is due.
+    async fn collect(&self) {
+        // Created before the check, so that no notification is missed.
+        let filled = self.filled.notified();
+        let waiting = self.state.lock().waiting.len();
+        if waiting < PROMPT_BATCH_REQUESTS {
+            // Either outcome ends the wait.
+            let _ = tokio::time::timeout(BATCH_DELAY, filled).await;
+        }
+    }
+
     /// Takes the keep-alives for the next entry. If there are none, marks the batching task as stopped.
     fn take_batch(&self) -> Vec<PendingRenewal> {
         let mut state = self.state.lock();
@@ -75,6 +90,9 @@ impl Group {
         let start = {
             let mut state = self.renewals.state.lock();
             state.waiting.push(PendingRenewal { ids, responder });
+            if state.waiting.len() == PROMPT_BATCH_REQUESTS {
+                self.renewals.filled.notify_waiters();
+            }
             !std::mem::replace(&mut state.running, true)
         };
         if start {
@@ -88,7 +106,7 @@ impl Group {
 
     async fn run_renewals(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(BATCH_DELAY).await;
+            self.renewals.collect().await;
             let batch = self.renewals.take_batch();
             if batch.is_empty() {
                 return;
