@@ -46,7 +46,6 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--baseline", default="", help="the binary of an earlier release")
     parser.add_argument("--etcd", default="", help="etcd's server binary")
     parser.add_argument("--etcd-benchmark", default="", help="a build of go.etcd.io/etcd/v3/tools/benchmark")
-    parser.add_argument("--put-floor", default="", help="a release build of etcd/examples/put_floor")
     parser.add_argument(
         "--rows",
         nargs="+",

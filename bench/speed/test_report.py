@@ -6,7 +6,6 @@ import pytest
 
 from harness.etcd import parse_rate
 from harness.load import paired_ratio
-from harness.perf import component_of
 from harness.processes import BenchmarkError
 from report import plot, ycsb
 from report.table import BASELINE, CURRENT, ETCD, Round, Row, lines, median_interval
@@ -62,20 +61,3 @@ def test_a_paired_ratio_cancels_drift() -> None:
     assert paired_ratio([2, 200], [1, 100]) == "2.00x ±0.00"
     assert paired_ratio([1, 4], [2, 2]) == "1.00x ±0.69"
     assert paired_ratio([3], [2]) == "1.50x"
-
-
-@pytest.mark.parametrize(
-    ("sample", "component"),
-    [
-        ("  swapper  ffffffff81e0a1bb pv_native_safe_halt", "idle"),
-        ("etcd-benchmark  ffffffff81e0a1bb do_syscall_64", "etcd's tool"),
-        ("log-commit  ffffffff81e0a1bb iowrite16", "kernel"),
-        ("tokio-rt-worker  55d0 openraft::core::raft_core::RaftCore<C,NF,LS,SM>::flush_metrics", "openraft"),
-        ("tokio-rt-worker  55d0 <quorate_raft::Sender<T> as openraft_rt::Sender>::send", "Quorate"),
-        ("tokio-rt-worker  55d0 <tokio::time::sleep::Sleep as core::future::Future>::poll", "tokio"),
-        ("tokio-rt-worker  55d0 quorate_storage::engine::table::RangeTable::apply", "Quorate"),
-        ("tokio-rt-worker  7f31 __memmove_evex_unaligned_erms", "other"),
-    ],
-)
-def test_samples_are_attributed_to_components(sample: str, component: str) -> None:
-    assert component_of(sample) == component

@@ -3,7 +3,6 @@
 import base64
 import json
 import re
-import socket
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -39,24 +38,6 @@ def local_etcd(binary: str) -> Iterator[list[str]]:
             command += ["--initial-cluster", members, "--log-level", "error"]
             # A graceful stop would wait for seconds to hand over leadership.
             stack.callback(stack.enter_context(background(command)).kill)
-        yield endpoints
-
-
-@contextmanager
-def local_put_floor(binary: str, window: int) -> Iterator[list[str]]:
-    """Starts three nodes of `etcd/examples/put_floor` on free loopback ports, and yields their endpoints."""
-    ports = free_ports(NODES)
-    endpoints = [f"127.0.0.1:{port}" for port in ports]
-
-    def is_listening(port: int) -> bool:
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
-    with tempfile.TemporaryDirectory(prefix="quorate-speed-") as directory, ExitStack() as stack:
-        for node in range(NODES):
-            command = [binary, str(node), str(window), directory, *endpoints]
-            stack.enter_context(background(command))
-        wait_until("put_floor to listen", lambda: all(map(is_listening, ports)), 30)
         yield endpoints
 
 

@@ -106,8 +106,6 @@ GROUPS = {
             Row("… relative to etcd", "puts", per_store=ETCD, at_least=3),
             Row("the same on a single node, without replication", "unreplicated puts"),
             Row("… relative to three nodes of etcd", "unreplicated puts", per="puts", per_store=ETCD),
-            Row("the same with `put_floor`: gRPC, three logs and redb, without Raft", "floor puts"),
-            Row("… relative to etcd", "floor puts", per="puts", per_store=ETCD),
         ],
     ),
     # Reads leave no background work, so the stores can stay up and take short turns. That cancels more drift.

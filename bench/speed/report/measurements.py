@@ -2,7 +2,6 @@
 
 import filecmp
 import json
-import shutil
 import statistics
 import subprocess
 import sys
@@ -28,8 +27,6 @@ READ_REPETITIONS = 3
 JOIN_RANGES = 16
 # A join counts as complete when the node holds this much of an equal share.
 JOINED_SHARE = 0.8
-# The batches that `put_floor` replicates at a time. It is slower with two or eight.
-FLOOR_WINDOW = 1
 APPENDS_SENT = "quorate_raft_appends_sent_total"
 ENTRIES_SENT = "quorate_raft_entries_sent_total"
 
@@ -176,9 +173,6 @@ def etcd_api(server: str, settings: Settings) -> Figures:
     # An upper bound: with replication, the same cores must do this work and more.
     with local_cluster(server, ["--nodes", "1"]) as cluster:
         figures["unreplicated puts"] = _etcd_puts(cluster.etcd_endpoints, settings)["puts"]
-    if shutil.which(settings.put_floor) and server == settings.binary:
-        with etcd.local_put_floor(settings.put_floor, FLOOR_WINDOW) as endpoints:
-            figures["floor puts"] = _warm_put_rate(endpoints, settings)
     return figures
 
 
@@ -190,12 +184,8 @@ def etcd_itself(server: str, settings: Settings) -> Figures:
 
 def _etcd_puts(endpoints: Sequence[str], settings: Settings) -> Figures:
     etcd.prepare(endpoints)
-    return {"puts": _warm_put_rate(endpoints, settings)}
-
-
-def _warm_put_rate(endpoints: Sequence[str], settings: Settings) -> float:
     _etcd_rate(endpoints, etcd.PUTS, replace(settings, seconds=settings.seconds / 4))
-    return _etcd_rate(endpoints, etcd.PUTS, settings)
+    return {"puts": _etcd_rate(endpoints, etcd.PUTS, settings)}
 
 
 @contextmanager

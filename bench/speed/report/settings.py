@@ -12,7 +12,6 @@ class Settings:
 
     binary: str
     etcd_benchmark: str
-    put_floor: str
     seconds: float
     write_seconds: float
     write_growth: int
