@@ -27,7 +27,7 @@ const ALTERNATIVES: &[(&str, &str)] = &[
     ),
     (
         "Downgrade",
-        "nodes run Quorate releases, not etcd releases; see docs/guide/operations.md",
+        "nodes run Quorate releases, not etcd releases; see docs/guide/upgrading.md",
     ),
 ];
 /// The advice for all other unsupported calls.

@@ -1,4 +1,4 @@
-//! Runs every command in `docs/guide/configuration.md` and `docs/guide/sql.md`, in order and against one
+//! Runs every command in the guides to configuration and SQL, in order and against one
 //! cluster, and compares its output with the page.
 //!
 //! A command ending in `&` runs in the background, must print what the page shows, and must not fail. A
@@ -15,7 +15,8 @@ use tokio::process::{Child, Command};
 use crate::harness::{BINARY, Cluster, process_id, quorate_command, run_to_completion};
 use crate::page::{ShownCommand, Step, inline_commands, masked, steps};
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/guide/configuration.md");
+/// Each of these pages continues with the keys of the earlier ones.
+const CONFIGURATION_PAGES: [&str; 4] = ["configuration", "programs", "flags", "coordination"];
 const SQL_PAGE: &str = include_str!("../../docs/guide/sql.md");
 /// Timeout for one command, allowing for a busy machine.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -232,8 +233,8 @@ fn compare(example: &ShownCommand, actual: &str) -> Result<(), String> {
     ))
 }
 
-fn page() -> String {
-    std::fs::read_to_string(PAGE).unwrap()
+fn page(name: &str) -> String {
+    std::fs::read_to_string(format!("docs/guide/{name}.md")).unwrap()
 }
 
 fn write_script(path: &Path, script: &str) {
@@ -246,8 +247,10 @@ fn write_script(path: &Path, script: &str) {
 async fn configuration_doc_examples_match_output() {
     let mut cluster = Cluster::start(3).await;
     let mut runner = DocRunner::new(&mut cluster, "reader", STEP_TIMEOUT);
-    let read = runner.run_page(&page()).await;
-    read.unwrap_or_else(|failure| panic!("{failure}"));
+    for name in CONFIGURATION_PAGES {
+        let read = runner.run_page(&page(name)).await;
+        read.unwrap_or_else(|failure| panic!("{name}: {failure}"));
+    }
     assert!(
         runner.commands_run > 40,
         "{} commands were found",
@@ -348,12 +351,10 @@ async fn check_command_exists(span: &str) -> Result<(), String> {
 
 #[tokio::test]
 async fn commands_mentioned_in_doc_exist() {
-    let named = inline_commands(&page());
+    let named = inline_commands(&CONFIGURATION_PAGES.map(page).concat());
     assert!(named.len() > 15, "{named:?}");
-    for (line, span) in named {
-        check_command_exists(&span)
-            .await
-            .unwrap_or_else(|failure| panic!("line {line}: {failure}"));
+    for (_, span) in named {
+        check_command_exists(&span).await.unwrap();
     }
     for failure in [
         "quorate flog",

@@ -4,7 +4,7 @@
 //! operations one at a time and produces a [`Report`]. The crate uses no async code, clock or
 //! randomness. The caller supplies the deadline as a [`Budget`] closure, and files as readers.
 //!
-//! `docs/reference/jepsen.md` describes what each checker does and does not prove.
+//! `docs/reference/checkers.md` describes what each checker does and does not prove.
 
 pub mod budget;
 pub mod causal;

@@ -1,6 +1,6 @@
-//! Source files and relative links that Markdown files mention exist.
+//! The files and headings that documents refer to exist, and so do the pages that source files name.
 
-use crate::repository::{files, relative, report, text_files};
+use crate::repository::{files, lines_of, read, relative, report, root, text_files};
 
 /// Extensions by which a word is recognized as the name of a source file.
 const SOURCE_EXTENSIONS: [&str; 6] = ["rs", "proto", "py", "go", "ts", "sh"];
@@ -23,7 +23,7 @@ fn broken_references(path: &str, text: &str, paths: &[String]) -> Vec<(usize, St
     broken
 }
 
-/// The relative targets of inline links and link definitions, without their fragments.
+/// The relative targets of inline links and link definitions.
 fn link_targets(line: &str) -> impl Iterator<Item = &str> {
     let definition = line
         .strip_prefix('[')
@@ -32,7 +32,7 @@ fn link_targets(line: &str) -> impl Iterator<Item = &str> {
     prose
         .flat_map(|part| part.split("](").skip(1))
         .chain(definition.map(|(_, target)| target))
-        .filter_map(|rest| rest.split([')', '#', ' ']).next())
+        .filter_map(|rest| rest.split([')', ' ']).next())
         .filter(|target| !target.is_empty() && !target.contains(':'))
 }
 
@@ -40,7 +40,7 @@ fn link_targets(line: &str) -> impl Iterator<Item = &str> {
 fn link_exists(document: &str, target: &str, paths: &[String]) -> bool {
     let mut parts: Vec<&str> = document.split('/').collect();
     parts.pop();
-    for part in target.split('/') {
+    for part in target.split('#').next().unwrap().split('/') {
         match part {
             "" | "." => {}
             ".." if parts.is_empty() => return false,
@@ -105,4 +105,60 @@ fn missing_files_and_broken_links_are_rejected() {
         (3, "gone.md"),
     ];
     assert_eq!(broken, expected.map(|(line, name)| (line, name.to_owned())));
+}
+
+/// The anchors that code hosts give to a document's headings.
+fn anchors(text: &str) -> Vec<String> {
+    let prose = text.split("\n```").step_by(2).flat_map(str::lines);
+    let headings = prose.filter(|line| line.starts_with('#'));
+    headings
+        .map(|line| {
+            let mut title = line.trim_start_matches('#').trim().to_lowercase();
+            title.retain(|c| c.is_alphanumeric() || " -_".contains(c));
+            title.replace(' ', "-")
+        })
+        .collect()
+}
+
+#[test]
+fn anchors_omit_punctuation_and_code_blocks() {
+    let text = "# etcd's `v3` API\n```\n# a comment\n```\n## Set-up";
+    assert_eq!(anchors(text), ["etcds-v3-api", "set-up"]);
+}
+
+#[test]
+fn links_lead_to_existing_headings() {
+    let mut offenders = Vec::new();
+    for (path, text) in text_files().filter(|(path, _)| path.ends_with(".md")) {
+        let own = anchors(&text);
+        let dir = path.rsplit_once('/').map_or(".", |parts| parts.0);
+        for target in text.lines().flat_map(link_targets) {
+            let exists = match target.split_once('#') {
+                None => true,
+                Some(("", anchor)) => own.iter().any(|it| it == anchor),
+                Some((page, anchor)) => {
+                    anchors(&read(&format!("{dir}/{page}"))).contains(&anchor.to_owned())
+                }
+            };
+            if !exists {
+                offenders.push(format!("{path}: {target}"));
+            }
+        }
+    }
+    report("no such heading", offenders);
+}
+
+#[test]
+fn source_files_name_existing_pages() {
+    let sources = text_files()
+        .filter(|(path, _)| path != file!() && !path.starts_with("tests/compat/release-"));
+    let offenders = lines_of(sources, |line| {
+        line.contains("docs/")
+            && line
+                .split(|c: char| !c.is_alphanumeric() && !"/.-_".contains(c))
+                .map(|word| word.trim_end_matches('.'))
+                .filter(|word| word.starts_with("docs/") && word.ends_with(".md"))
+                .any(|page| !root().join(page).exists())
+    });
+    report("no such page", offenders);
 }
