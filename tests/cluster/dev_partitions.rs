@@ -13,14 +13,15 @@ use crate::harness::{
     Cluster, CommandOutput, READY_TIMEOUT, quorate_command, run_to_completion, signal, wait_until,
 };
 
-struct Dev {
+/// A running `quorate dev` on free ports, in a temporary directory.
+pub struct Dev {
     process: Child,
-    ready: Value,
-    dir: TempDir,
+    pub ready: Value,
+    pub dir: TempDir,
 }
 
 impl Dev {
-    async fn start(arguments: &[&str]) -> Self {
+    pub async fn start(arguments: &[&str]) -> Self {
         let dir = TempDir::new().unwrap();
         let mut command = quorate_command();
         command
@@ -62,7 +63,7 @@ impl Dev {
         output.text()
     }
 
-    async fn stop(&mut self) {
+    pub async fn stop(&mut self) {
         signal(self.process.id().unwrap(), "TERM");
         self.process.wait().await.unwrap();
     }

@@ -81,5 +81,6 @@ mod splits;
 mod sql;
 mod startup;
 mod tentative;
+mod tutorials;
 mod use_cases;
 mod watches;
