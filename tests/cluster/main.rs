@@ -70,6 +70,7 @@ mod permissions;
 mod ports;
 mod python;
 mod quotas;
+mod references;
 mod regions;
 mod release;
 mod replacement;

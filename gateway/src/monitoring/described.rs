@@ -4,7 +4,7 @@ use metrics::{describe_counter, describe_gauge, describe_histogram};
 
 /// The Prometheus type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub enum Kind {
     /// A value that only increases.
     Counter,
     /// A value that can go up and down.
@@ -15,7 +15,7 @@ pub(super) enum Kind {
 use Kind::{Counter, Gauge, Histogram};
 
 /// The type, name and description of every metric of a node.
-pub(super) const METRICS: &[(Kind, &str, &str)] = &[
+pub const METRICS: &[(Kind, &str, &str)] = &[
     (
         Counter,
         "quorate_absorbed_keys_total",

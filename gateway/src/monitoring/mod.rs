@@ -11,6 +11,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 
 pub(crate) use described::describe_all;
+pub use described::{Kind, METRICS};
 
 /// The URL path of the Prometheus alerting rules file.
 pub const RULES_PATH: &str = "/rules";
@@ -48,7 +49,7 @@ mod tests {
     }
 
     fn described() -> BTreeSet<String> {
-        let names = described::METRICS.iter();
+        let names = METRICS.iter();
         names.map(|(_, name, _)| (*name).to_owned()).collect()
     }
 

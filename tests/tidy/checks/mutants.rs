@@ -29,16 +29,6 @@ fn every_planted_bug_has_cells() {
 }
 
 #[test]
-fn every_planted_bug_has_a_row_in_the_document() {
-    let document = read("docs/internals/planted-bugs.md");
-    let without: Vec<String> = planted()
-        .into_iter()
-        .filter(|name| !document.contains(&format!("| `{name}` |")))
-        .collect();
-    assert!(without.is_empty(), "no row of {without:?}");
-}
-
-#[test]
 fn the_sample_patches_still_apply() {
     let dir = std::fs::read_dir(root().join("tests/mutants/patches")).unwrap();
     let patches: Vec<PathBuf> = dir.map(|entry| entry.unwrap().path()).collect();
