@@ -77,8 +77,12 @@ impl Terminal {
             );
             tokio::time::sleep(POLL_INTERVAL).await;
         };
-        self.revisions.extend(revisions(&shown).zip(revisions(&actual)));
-        if matches!(command.text.split(' ').next(), Some("alias" | "export" | "unset")) {
+        self.revisions
+            .extend(revisions(&shown).zip(revisions(&actual)));
+        if matches!(
+            command.text.split(' ').next(),
+            Some("alias" | "export" | "unset")
+        ) {
             self.prelude += &format!("{}\n", command.text);
         }
     }
@@ -86,7 +90,9 @@ impl Terminal {
 
 fn revisions(text: &str) -> impl Iterator<Item = String> {
     let numbers = text.split(|c: char| !c.is_ascii_digit());
-    numbers.filter(|it| it.len() == REVISION_DIGITS).map(str::to_owned)
+    numbers
+        .filter(|it| it.len() == REVISION_DIGITS)
+        .map(str::to_owned)
 }
 
 /// Masks an output, and removes its hints, which depend on timing.
@@ -97,10 +103,13 @@ fn comparable(output: &str) -> Vec<String> {
 }
 
 fn session_commands(page: &str) -> Vec<ShownCommand> {
-    let commands = steps(page).unwrap().into_iter().filter_map(|step| match step {
-        Step::Command(command) => Some(command),
-        Step::Comment(_) => None,
-    });
+    let commands = steps(page)
+        .unwrap()
+        .into_iter()
+        .filter_map(|step| match step {
+            Step::Command(command) => Some(command),
+            Step::Comment(_) => None,
+        });
     commands.collect()
 }
 
