@@ -16,10 +16,11 @@ use crate::gateway::{Gateway, WeakGateway};
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the median of the out-of-bounds `offsets_ms`, if more than half of all `peers` are out of bounds.
+/// A single peer cannot outvote this node; both then use the earlier time.
 fn majority_offset(peers: usize, mut offsets_ms: Vec<i64>) -> Option<i64> {
     offsets_ms.retain(|offset| u128::from(offset.unsigned_abs()) > CLOCK_OFFSET_MAX.as_millis());
     offsets_ms.sort_unstable();
-    (offsets_ms.len() * 2 > peers).then(|| offsets_ms[offsets_ms.len() / 2])
+    (peers > 1 && offsets_ms.len() * 2 > peers).then(|| offsets_ms[offsets_ms.len() / 2])
 }
 
 /// Checks the clock offsets periodically until the gateway is dropped.
@@ -63,6 +64,7 @@ mod tests {
     #[test]
     fn detects_offset_from_a_majority_of_peers() {
         assert_eq!(check(&[]), None);
+        assert_eq!(check(&[5_000]), None);
         assert_eq!(check(&[10, -20]), None);
         assert_eq!(check(&[5_000, 0]), None);
         assert_eq!(check(&[5_000, 4_000]), Some(5_000));
