@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use futures::future::join_all;
+use prost::Message;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_gateway::keyring::settings::needed_keys;
 use quorate_gateway::request::key::keyspace;
@@ -210,13 +211,13 @@ impl Rewriter<'_> {
             deadline,
         } = *self;
         let skipped = |problem: &str| Ok(Outcome::Skipped(problem.to_owned()));
-        let [stored] = &row.values[..] else {
-            return skipped("it has siblings; write the value that should remain");
-        };
-        let (keyring, mut value) = (gateway.keyring(), stored.payload.clone());
-        if key_id(&value).is_some() {
-            value = match keyring.open(&row.key, &value, Code::Unavailable) {
-                Ok(plain) => plain,
+        if row.values.len() > 1 && row.lease != 0 {
+            return skipped("it has both a lease and siblings; write the value that should remain");
+        }
+        let (keyring, mut values) = (gateway.keyring(), row.values.clone());
+        for value in values.iter_mut().filter(|it| key_id(&it.payload).is_some()) {
+            value.payload = match keyring.open(&row.key, &value.payload, Code::Unavailable) {
+Ok(plain) => plain,
                 Err(_) if row.key.starts_with(RESERVED_PREFIX.as_bytes()) => {
                     return Ok(Outcome::UnreadableHistory);
                 }
@@ -229,7 +230,7 @@ impl Rewriter<'_> {
         let active;
         if is_secret(&keyspace.options, &row.key) {
             active = keyring.sealing_key(keyspace, deadline).await?;
-            value = keyring.seal(&active, &row.key, &value, gateway.random_bytes())?;
+            for value in &mut values { value.payload = keyring.seal(&active, &row.key, &value.payload, gateway.random_bytes())?; }
         }
         let request = Request::CompareAndSet(v1::CompareAndSetRequest {
             keyspace: keyspace.name.clone(),
@@ -237,9 +238,8 @@ impl Rewriter<'_> {
             expect: Some(v1::Expect {
                 state: Some(v1::expect::State::Revision(row.revision)),
             }),
-            value,
-            ttl_ms: self
-                .remaining_ms(row.revision, stored)
+            value: v1::SavedRow { values, ..v1::SavedRow::default() }.encode_to_vec().into(),
+ ttl_ms: row.values.first().and_then(|stored| self.remaining_ms(row.revision, stored))
                 .map_or(0, |ms| ms.max(1)),
             lease: row.lease,
             ..v1::CompareAndSetRequest::default()

@@ -24,7 +24,7 @@ pub struct Context {
     /// Digest of the client's request (see `digest`); 0: none.
     pub digest: u32,
     /// The request is a compare-and-set that changes only the encryption of a stored value. The keyspace's size
-    /// limits, schemas and default TTL do not apply.
+    /// limits, schemas and default TTL do not apply. Its value is an encoded `SavedRow`, so that it can have siblings.
     pub is_rewrite: bool,
 }
 

@@ -487,8 +487,9 @@ impl Gateway {
             .is_rewrite
             .then(|| validate::for_rewrite(&keyspace.options));
         let options = relaxed.as_ref().unwrap_or(&keyspace.options);
+        let (value, siblings) = if context.is_rewrite { rewritten_values(&request.value)? } else { (request.value.clone(), Vec::new()) };
         validate::key("key", &request.key, options)?;
-        validate::value("value", &request.value, options)?;
+        validate::value("value", &value, options)?;
         check_put_allowed(&request.key, options)?;
         self.schemas()
             .check(options, context.deadline, |checker| {
@@ -510,8 +511,8 @@ impl Gateway {
         let mut write = self.prepare_write(keyspace, &request.key, level_request, id, context)?;
         let attach = self.attach(keyspace, &mut write, request.lease).await?;
         let operation = || {
-            let (key, value) = (write.key.clone(), request.value.clone());
-            command::Operation::Conditional(internal::Conditional {
+            let (key, value) = (write.key.clone(), value.clone());
+ command::Operation::Conditional(internal::Conditional {
                 write: Some(internal::Write {
                     key,
                     value,
@@ -521,7 +522,7 @@ impl Gateway {
                     lease_granted: attach.granted,
                 }),
                 expect: request.expect.clone(),
-                delete: false,
+                delete: false, siblings: siblings.clone(),
             })
         };
         let resend = || {
@@ -540,6 +541,16 @@ impl Gateway {
             compare_and_set_response(committed, &write.key, &request.key)
         };
         self.commit_write(&write, operation, respond, resend).await
+    }
+}
+
+/// Decodes the value of a [rewrite](Context::is_rewrite) into either a single value or siblings.
+fn rewritten_values(row: &Bytes) -> Result<(Bytes, Vec<v1::SavedValue>), GatewayError> {
+    let row: v1::SavedRow = prost::Message::decode(row.clone()).unwrap_or_default();
+    match row.values.len() {
+        0 => Err(GatewayError::internal("invalid values in a rewrite")),
+        1 => Ok((row.values[0].payload.clone(), Vec::new())),
+        _ => Ok((Bytes::new(), row.values)),
     }
 }
 
@@ -570,6 +581,7 @@ fn delete_operation(key: Bytes, seen: Bytes, expected: Revision) -> command::Ope
             state: Some(v1::expect::State::Revision(expected.0)),
         }),
         delete: true,
+siblings: Vec::new(),
     })
 }
 

@@ -79,8 +79,8 @@ pub fn live_values(key: &[u8], version: Option<Version>) -> Result<Vec<(Dot, Val
     live.map_err(|_| EngineError::corrupt(key, "invalid dots of live values"))
 }
 
-/// The index of the strong write among the values of a plain key. There is at most one, since it replaces
-/// all committed values. If the key has a lease, this is the put that attached it.
+/// The index of the first strong write among the values of a plain key. If the key has a lease, this is the put
+/// that attached it, and the only one, since a put replaces all committed values.
 fn strong_write(live: &[(Dot, Value)]) -> Option<usize> {
     live.iter().position(|(dot, _)| dot.actor == Actor::LOG)
 }

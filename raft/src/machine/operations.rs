@@ -99,8 +99,10 @@ impl Machine {
                 ApplyOutcome::Written { deleted, unseen: 0 }
             }
             Operation::Conditional(conditional) => {
-                self.conditional(revision, conditional, store)?
-            }
+                let has_siblings = !conditional.siblings.is_empty();
+let outcome = self.conditional(revision, conditional, store)?;
+if has_siblings { revision = self.last_revision; }
+outcome }
             Operation::Transaction(transaction) => {
                 self.transact(revision, transaction, results, store)?
             }
@@ -263,10 +265,17 @@ impl Machine {
                 self.leases.detach(&write.key);
                 store.delete(write.key, revision);
             }
-        } else {
-            self.put(revision, revision, write, store);
-        }
-        Ok(ApplyOutcome::Compared {
+        } else if conditional.siblings.is_empty() { self.put(revision, revision, write, store); } else {
+            // Each value needs a log dot of its own, which raises the entry's revision, as for an update.
+            let mut live = Vec::new();
+            for (counter, value) in (revision.0..).zip(conditional.siblings) {
+                self.last_revision = Revision(counter);
+                live.push((log_dot(self.last_revision), Value::from(value)));
+            }
+            self.last_change = self.last_revision;
+            self.leases.detach(&write.key);
+            self.write_live_values(self.last_revision, write.key, &live, store)?;
+} Ok(ApplyOutcome::Compared {
             succeeded: true,
             current: None,
         })

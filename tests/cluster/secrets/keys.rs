@@ -1,6 +1,6 @@
 //! Wrong, rotated and lost encryption keys.
 
-use quorate_client::{Client, ClientOptions};
+use quorate_client::{Client, ClientOptions, ReadOptions, WriteOptions};
 use serde_json::json;
 
 use super::{NEW_KEY, OLD_KEY, SECRET, expect_error, files::Shell, set_keys, start};
@@ -171,4 +171,39 @@ async fn a_lost_key_is_reported_until_its_secrets_are_replaced() {
         )
         .await;
     wait_for_alarms(&cluster, 1).await;
+}
+
+#[tokio::test]
+async fn siblings_keep_their_order_and_expiry_through_a_mark_and_a_rotation() {
+    let (mut cluster, keys) = start(1).await;
+    let client = cluster.client();
+    let beside = WriteOptions {
+        ladder: Some("eventual:all".parse().unwrap()),
+        context: Some(bytes::Bytes::new()),
+        ..WriteOptions::default()
+    };
+    client.put("s/a", "first").await.unwrap();
+    for (value, ttl) in [("second", Some(std::time::Duration::from_secs(3600))), ("third", None)] {
+        client.put_with("s/a", value, WriteOptions { ttl, ..beside.clone() }).await.unwrap();
+    }
+    let read = async |level: &str| {
+        let options = ReadOptions { ladder: Some(level.parse().unwrap()), ..ReadOptions::default() };
+        let got = client.get_with("s/a", options).await.unwrap();
+        let values = got.entry.into_iter().chain(got.siblings);
+        (Vec::from_iter(values.map(|it| (it.value, it.expires_at))), got.receipt.context)
+    };
+    let (before, _) = read("eventual:all").await;
+    assert_eq!(before.len(), 3);
+    cluster.expect_line(0, "config secret mark s/").await;
+    std::fs::write(&keys, [NEW_KEY, OLD_KEY].join("\n")).unwrap();
+    cluster.expect_line(0, "config secret rotate").await;
+    std::fs::write(&keys, NEW_KEY).unwrap();
+    cluster.node(1).kill();
+    cluster.node(1).start();
+    cluster.ready().await;
+    assert_eq!(read("linearizable").await.0, before);
+    let (after, context) = read("eventual:all").await;
+    assert_eq!(after, before);
+    client.put_with("s/a", "merged", WriteOptions { context: Some(context), ..beside }).await.unwrap();
+    assert_eq!(read("eventual:all").await.0.len(), 1);
 }
