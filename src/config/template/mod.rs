@@ -2,24 +2,23 @@
 //!
 //! Rendering is pure. A missing value is an error, never an empty string.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+mod concatenation;
+mod text;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use minijinja::syntax::SyntaxConfig;
-use minijinja::value::{Kwargs, StringInput, ValueKind};
-use minijinja::{
-    Environment, Error, ErrorKind, State, UndefinedBehavior, Value, context, escape_formatter,
-    filters,
-};
+use minijinja::{Environment, Error, ErrorKind, UndefinedBehavior, Value, context};
 use parking_lot::Mutex;
 use quorate_documents::{Form, Kind, Node, parse};
 use thiserror::Error;
 
+use self::text::FloatSpellings;
+
 /// Instruction budget of a template, which bounds nested loops.
 const FUEL: u64 = 100_000_000;
-/// Maximum nesting of the lists and maps that are printed as JSON.
-const DEPTH_MAX: usize = 128;
 
 /// An error rendering a template.
 #[derive(Debug, Error)]
@@ -85,78 +84,16 @@ pub fn render(
     environment.add_filter("fromjson", move |text: String| {
         from_json(&text, &filter_spellings)
     });
-    let string_spellings = Arc::clone(&spellings);
-    environment.add_filter("string", move |state: &State, value: &Value| {
-        filters::string(state, &printable(value, &string_spellings))
-    });
-    let join_spellings = Arc::clone(&spellings);
-    environment.add_filter(
-        "join",
-        move |state: &mut State,
-              list: &Value,
-              joiner: Option<StringInput<'_>>,
-              attribute: Option<&str>,
-              options: Kwargs| {
-            let list: Value = match list.try_iter() {
-                Ok(items)
-                    if !list.is_undefined() && attribute.is_none() && !options.has("attribute") =>
-                {
-                    items
-                        .map(|item| printable(&item, &join_spellings))
-                        .collect()
-                }
-                Ok(_) | Err(_) => list.clone(),
-            };
-            filters::join(state, &list, joiner, attribute, options)
-        },
-    );
-    environment.set_formatter(
-        move |out, state, value| match json_text(value, &spellings, 0) {
-            Some(text) => out.write_str(&text).map_err(Error::from),
-            None => escape_formatter(out, state, value),
-        },
-    );
-    let text = environment
-        .render_named_str(name, template, context! {})
-        .map_err(|error| TemplateError {
+    text::install(&mut environment, &spellings);
+    let text = concatenation::convert_operands(template, environment.syntax())
+        .and_then(|template| environment.render_named_str(name, &template, context! {}))
+.map_err(|error| TemplateError {
             name: name.to_owned(),
             line: error.line().unwrap_or(1),
             describe_error: describe_error(&error),
         })?;
     let used = std::mem::take(&mut *used.lock());
     Ok(Rendering { text, ..used })
-}
-
-/// The JSON form of a value that Jinja2 would print as Python does, such as `True`, `None` or `['a']`.
-fn json_text(value: &Value, spellings: &FloatSpellings, depth: usize) -> Option<String> {
-    let nested = |item: &Value| match item.as_str() {
-        Some(text) => serde_json::Value::from(text).to_string(),
-        None => json_text(item, spellings, depth + 1).unwrap_or_else(|| item.to_string()),
-    };
-    match value.kind() {
-        ValueKind::Bool => Some(value.is_true().to_string()),
-        ValueKind::None => Some("null".to_owned()),
-        ValueKind::Seq | ValueKind::Iterable if depth < DEPTH_MAX => {
-            let items: Vec<_> = value.try_iter().ok()?.map(|item| nested(&item)).collect();
-            Some(format!("[{}]", items.join(", ")))
-        }
-        ValueKind::Map if depth < DEPTH_MAX => {
-            let entry = |key: Value| {
-                Some(format!(
-                    "{}: {}",
-                    nested(&key),
-                    nested(&value.get_item(&key).ok()?)
-                ))
-            };
-            let entries: Option<Vec<_>> = value.try_iter().ok()?.map(entry).collect();
-            Some(format!("{{{}}}", entries?.join(", ")))
-        }
-        _ => spellings.text(value),
-    }
-}
-
-fn printable(value: &Value, spellings: &FloatSpellings) -> Value {
-    json_text(value, spellings, 0).map_or_else(|| value.clone(), Value::from)
 }
 
 /// Formats an error and its causes, without the location, which is reported separately.
@@ -245,39 +182,6 @@ fn value_of(node: &Node, spellings: &FloatSpellings) -> Value {
             Kind::Number => spellings.number(&scalar.text),
             Kind::Text | Kind::Open | Kind::Time => Value::from(scalar.text.as_str()),
         },
-    }
-}
-
-/// The original text of the floats that a template has parsed, so that `1.20` supports arithmetic but prints
-/// as written. Keyed by bit pattern; `None` if the same number had two spellings.
-#[derive(Debug, Default)]
-struct FloatSpellings(Mutex<HashMap<u64, Option<String>>>);
-
-impl FloatSpellings {
-    fn number(&self, text: &str) -> Value {
-        if text != "-0" {
-            let small = text.parse::<i64>().map(Value::from);
-            let integer = small.or_else(|_| text.parse::<i128>().map(Value::from));
-            if let Ok(integer) = integer.or_else(|_| text.parse::<u128>().map(Value::from)) {
-                return integer;
-            }
-        }
-        let float: f64 = text.parse().unwrap_or(f64::NAN);
-        let mut texts = self.0.lock();
-        let known = texts.entry(float.to_bits());
-        let known = known.or_insert_with(|| Some(text.to_owned()));
-        if known.as_deref() != Some(text) {
-            *known = None;
-        }
-        Value::from(float)
-    }
-
-    fn text(&self, value: &Value) -> Option<String> {
-        if !value.is_number() || value.is_integer() {
-            return None;
-        }
-        let float = f64::try_from(value.clone()).ok()?;
-        self.0.lock().get(&float.to_bits())?.clone()
     }
 }
 
@@ -372,6 +276,40 @@ mod tests {
     }
 
     #[test]
+    fn operators_and_filters_convert_to_the_same_text() {
+        let expressions = [
+            "'' ~ v", "v ~ ''", "'%s'|format(v)", "'%(a)s'|format(a=v)", "'%(a)s'|format({'a': v})", "v|trim", "v|indent",
+            "v|safe", "v|e", "v|lower", "v|pprint", "'x'|replace('x', v)", "[v]|map('trim')|first",
+            "[{'a': v}]|join(attribute='a')", "[{'a': v}]|join('', 'a')", 
+        ];
+        for text in ["true", "null", "1.20", "[false, [null]]"] {
+            for expression in expressions {
+                check(&format!("{{% set v = '{text}'|fromjson %}}{{{{ {expression} }}}}"), Ok(text));
+            }
+        }
+        check("{{ '%d%% %-5s|%.1f'|format(true, true, '1.20'|fromjson) }}", Ok("1% true |1.2"));
+        check("{{ 'a'|indent(1, true) }} {{ none|upper }}", Ok(" a NULL"));
+    }
+
+    #[test]
+    fn concatenation_keeps_its_precedence() {
+        for (template, expected) in [
+            ("é~{{- 'é~' ~ true~none -}} {# ~ #}{% raw %}{{ ~ }}{% endraw %}", "é~é~truenull{{ ~ }}"),
+            ("{{ 2 * -3 ~ -1 ~ 2 ** 3 ~ (3 - 1 ~ '')|int if false else 2 * -3 ~ -1 }}", "-6-1"),
+            ("{{ 'a' + 1 ~ [true ~ 1][0]|upper ~ {'if': none}.if }}", "a1TRUE1null"),
+            ("{{ 1 is not in [1] ~ 4 is divisibleby 2 ~ x is defined }}", "falsetruefalse"),
+            ("{% if not 1 ~ 2 == '1' and 1 ~ 2 not in 3 ~ 4 %}a{% endif %}", "a"),
+            ("{% for c in 1 ~ true recursive %}{{ c }}{% endfor %}", "1true"),
+            ("{% macro m(a=1 ~ none) %}{{ a ~ (1 if false) }}{% endmacro %}{{ m() ~ m(*2 ~ '') }}", "1null2"),
+        ] {
+            check(template, Ok(expected));
+        }
+        check("\n{{ 1 ~ }}", Err("line 2: unexpected"));
+        check("\n{{ 1 ~ nothing }}", Err("line 2: undefined"));
+        check("{{ nothing|join }}", Err("undefined"));
+    }
+
+#[test]
     fn runaway_template_runs_out_of_fuel() {
         let nested = "{% for a in range(9999) %}{% for b in range(9999) %}{% for c in range(9) %}\
                       {% endfor %}{% endfor %}{% endfor %}";
