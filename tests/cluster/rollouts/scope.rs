@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate_client::cached::CachedLadder;
-use quorate_client::config::RolloutState::{Baking, RolledBack};
+use quorate_client::config::RolloutState::{Baking, Completed, RolledBack, Updating};
 use quorate_client::config::{Config, LiveEvent};
 
 use super::{TIMEOUT, apply, wait_for_state, wait_for_status};
@@ -108,6 +108,7 @@ async fn a_rollout_that_cannot_commit_stops_at_once_and_is_listed() {
     let followers = Followers::start(&cluster, "app", 2).await;
     for (line, words) in [
         ("put app/v hotfix", "app/v"),
+("delete app/v", "app/v"),
         // Not even the record of the rollout can grow now.
         ("keyspace alter default --quota 100", "QUOTA_EXCEEDED"),
     ] {
@@ -130,7 +131,7 @@ async fn a_rollout_that_cannot_commit_stops_at_once_and_is_listed() {
         .expect_line(0, "keyspace alter default --quota 0")
         .await;
     cluster
-        .expect_line(0, "config quota set app --max-keys 2")
+        .expect_line(0, "config quota set app --max-keys 1")
         .await;
     let refused = apply(&cluster, 4, "added: 1", "--stages 1 --bake 1h")
         .await
@@ -140,10 +141,35 @@ async fn a_rollout_that_cannot_commit_stops_at_once_and_is_listed() {
         "{refused}"
     );
     let history = cluster.expect_line(0, "config history app").await.text();
-    assert_eq!(history.matches("rolled back").count(), 3, "{history}");
+    assert_eq!(history.matches("rolled back").count(), 4, "{history}");
     let history = cluster
         .expect_line(0, "config history app -o json")
         .await
         .json();
     assert_eq!(history["failed_rollouts"][2]["author"], "ann", "{history}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollout_outlasts_a_mark_and_a_rotation() {
+    let (keys, old, new) = (tempfile::NamedTempFile::new().unwrap(), "o".repeat(32), "n".repeat(32));
+    std::fs::write(&keys, &old).unwrap();
+    let cluster = Cluster::start_with(1, &[format!("--secret-keys={}", keys.path().display())]).await;
+    cluster.expect_line(0, "upgrade finish").await;
+    apply(&cluster, 0, "{v: old, same: 1, removed: 1}", "--yes").await;
+    let (client, config) = (cluster.client(), cluster.client().config("app").unwrap());
+    let mut live = client.live_config("app", None, CachedLadder::default_level()).await.unwrap();
+    let first = live.current();
+    live.report(&first, Ok(()));
+    wait_for_status(&config, |status| status.instances.len() == 1).await;
+    apply(&cluster, 0, "{v: new, same: 1}", "--prune --stages 1 --bake 1ms --detach").await;
+    wait_for_state(&config, Updating).await;
+    while !matches!(live.next().await, LiveEvent::Changed(_)) {}
+
+    cluster.expect_line(0, "config secret mark app/").await;
+    std::fs::write(&keys, [new, old].join("\n")).unwrap();
+    cluster.expect_line(0, "config secret rotate").await;
+    let staged = live.current();
+    live.report(&staged, Ok(()));
+    wait_for_state(&config, Completed).await;
+    assert_eq!(cluster.expect_line(0, "get app/v").await.text(), "new");
 }

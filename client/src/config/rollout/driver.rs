@@ -206,7 +206,7 @@ impl RolloutDriver {
             return Err(Interruption::Stop("another step was applied".to_owned()));
         }
         let stored = rollout.clone();
-        let (known, mut checked_at) = match self.progress.preconditions.take() {
+        let (mut known, mut checked_at) = match self.progress.preconditions.take() {
             Some(known) => known,
             None => (self.validate(rollout).await?, Instant::now()),
         };
@@ -227,13 +227,17 @@ impl RolloutDriver {
         match (rollout.state, next.state) {
             (_, RolloutState::RolledBack) => return Err(Interruption::Stop(next.reason)),
             (_, RolloutState::Completed) => {
-                return Ok(self.commit(&next, revision, &known).await?);
+                return self.commit(&next, revision, &known).await;
             }
             (RolloutState::Checking, RolloutState::Updating) => {
                 drop(self.validate(&mut next).await?)
             }
             _ if next.selected != rollout.selected || checked_at.elapsed() >= CHECK_INTERVAL => {
-                known.check_unchanged(&self.config).await?;
+                if known.is_outdated(&self.config).await? {
+ let _permit = PLANS.acquire().await;
+ let staged = self.validated_values(rollout, &known).await?;
+ known = Preconditions::validate(&self.as_author(&staged)?, rollout, &staged).await?;
+}
                 self.check_writes(&known).await?;
                 checked_at = Instant::now();
             }
@@ -359,7 +363,7 @@ impl RolloutDriver {
     ) -> Result<Staged, ConfigError> {
         let staged = Some(self.config.read_staged(rollout.id).await?);
         staged
-            .filter(|it| it.revision == known.staged_at)
+            .filter(|it| it.digest == known.digest && it.user == known.user)
             .ok_or_else(|| conflict("the staged values".to_owned()))
     }
 
@@ -393,14 +397,17 @@ impl RolloutDriver {
         &self,
         completed: &Rollout,
         revision: Revision,
-        known: &Preconditions,
-    ) -> Result<(), ConfigError> {
+        known: &Preconditions, ) -> Result<(), Interruption> {
         let _permit = PLANS.acquire().await;
         let staged = self.validated_values(completed, known).await?;
-        self.as_author(&staged)?
-            .commit_rollout(completed, revision, &staged)
-            .await?;
-        self.host.on_end(completed);
+        let config = self.as_author(&staged)?;
+        let plan = config.plan_of(&staged, completed.step).await?;
+        match config.commit_rollout(completed, revision, &staged, &plan).await {
+            // The step compares revisions. The next plan shows whether a value has changed too.
+            Err(error @ ConfigError::Moved { .. }) => return Err(Interruption::Error(error)),
+            result => result?,
+        }
+self.host.on_end(completed);
         Ok(())
     }
 

@@ -16,7 +16,7 @@ use crate::config::{Config, ConfigError};
 pub(super) struct Preconditions {
     /// As in [`Staged`].
     pub user: Option<String>,
-    pub staged_at: Revision,
+    pub digest: String,
     /// The full keys that the step changes.
     pub changed: Vec<Bytes>,
     /// The changes, and the contents that the step adds to the history.
@@ -54,7 +54,7 @@ impl Preconditions {
         }
         Ok(Preconditions {
             user: staged.user.clone(),
-            staged_at: staged.revision,
+            digest: staged.digest.clone(),
             changed: plan
                 .changes
                 .keys()
@@ -68,14 +68,9 @@ impl Preconditions {
         })
     }
 
-    /// Checks that no key of the bundle has been written.
-    pub(super) async fn check_unchanged(&self, config: &Config) -> Result<(), ConfigError> {
+    /// Whether a key of the bundle has been written, if only to encrypt the same value again.
+    pub(super) async fn is_outdated(&self, config: &Config) -> Result<bool, ConfigError> {
         let entries = config.read_entries(true).await?;
-        for (name, revision) in &self.revisions {
-            if entries.get(name).map(|stored| stored.revision) != *revision {
-                return Err(config.key_conflict(name));
-            }
-        }
-        Ok(())
+        Ok(self.revisions.iter().any(|(name, revision)| entries.get(name).map(|stored| stored.revision) != *revision))
     }
 }

@@ -9,20 +9,25 @@ use quorate_types::config_keys::escape;
 use quorate_types::limits::{MESSAGE_MAX_BYTES, TXN_OPERATIONS_MAX};
 use quorate_types::{FieldError, Revision, boxed_future};
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use super::record::{ABORTED, REASON_MAX_BYTES};
 use super::{Rollout, RolloutOptions, RolloutState};
 use crate::config::draft::CHUNK_BYTES;
-use crate::config::layout::{STAGED_DELETE, STAGED_PUT, unescape};
+use crate::config::layout::{STAGED_DELETE, STAGED_PUT, content_hash, unescape};
 use crate::config::plan::ExtraKeys;
 use crate::config::store::{linearizable, rejected_index};
-use crate::config::{Change, Config, ConfigError, Plan, StepKind};
+use crate::config::{Config, ConfigError, ConfigState, Plan, StepKind};
 use crate::error::ClientError;
 use crate::operation::{Expect, Operation, Txn};
 use crate::options::WriteOptions;
 
 /// The subdirectory of a rollout's staged keys that holds the chunks of its [`StagedPlan`].
 const STAGED_PLAN: &str = "plan/";
+
+/// Starts the JSON of a [`StagedPlan`], followed by the [`digest`] and `",`. Earlier releases omit this field.
+const DIGEST_FIELD: &str = r#"{"digest":""#;
+const FINGERPRINT_DIGITS: usize = 16;
 
 /// The number of most recent rollouts whose failures are kept.
 const FAILURES_KEPT: u64 = 100;
@@ -34,9 +39,9 @@ struct StagedPlan {
     keep_steps: u64,
     /// The number of staged changes.
     changes: usize,
-    /// How many of the changed keys existed.
-    existing: Option<usize>,
-    /// The bundle's other keys, escaped.
+    /// The [`fingerprint`] of each key of the bundle before the rollout, in key order. `None` from earlier releases.
+    before: Option<Vec<String>>,
+/// The bundle's other keys, escaped.
     unchanged: Vec<String>,
     document: String,
 }
@@ -47,9 +52,11 @@ pub(super) type StagedValues = BTreeMap<Bytes, Option<Bytes>>;
 /// The staged keys of a rollout.
 pub(super) struct Staged {
     pub values: StagedValues,
-    /// The revision at which all of them were written.
-    pub revision: Revision,
-    /// The user whom the cluster recorded as their writer.
+    /// Identifies the values and the plan. Unlike their revisions, it stays the same when they are encrypted again.
+    pub digest: String,
+    /// The revision at which the plan was written.
+    revision: Revision,
+/// The user whom the cluster recorded as their writer.
     pub user: Option<String>,
     plan: StagedPlan,
 }
@@ -62,6 +69,23 @@ impl Staged {
     pub(super) fn author(&self) -> &str {
         self.user.as_ref().unwrap_or(&self.plan.author)
     }
+}
+
+/// The SHA-256 of staged values, and of the JSON of their plan after the digest's own field.
+fn digest(values: &StagedValues, plan: &str) -> String {
+    let mut hasher = Sha256::new();
+    hasher.update(Sha256::digest(plan));
+    for (name, value) in values {
+        hasher.update(Sha256::digest(name));
+        hasher.update(value.as_ref().map(Sha256::digest).unwrap_or_default());
+    }
+    quorate_types::hex::encode(&hasher.finalize())
+}
+
+/// A short hash of a key's value. Empty if the key does not exist.
+fn fingerprint(state: &ConfigState, name: &Bytes) -> String {
+    let stored = state.entries.get(name);
+    stored.map_or_else(String::new, |it| content_hash(&it.value)[..FINGERPRINT_DIGITS].to_owned())
 }
 
 pub(super) fn conflict(what: String) -> ConfigError {
@@ -176,19 +200,20 @@ impl Config {
     }
 
     fn staged_keys(&self, id: u64, plan: &Plan, author: &str) -> Vec<Operation> {
-        let changes = plan
-            .changes
-            .iter()
-            .map(|(key, change)| self.stage(id, key, change.after()));
-        let staged = StagedPlan {
+        let values: StagedValues = plan.changes.iter().map(|(key, change)| (key.clone(), change.after().cloned())).collect();
+        let changes = values.iter().map(|(key, value)| self.stage(id, key, value.as_ref()));
+        let names: BTreeSet<&Bytes> = values.keys().chain(&plan.unchanged).collect();
+let staged = StagedPlan {
             author: author.to_owned(),
             keep_steps: self.keep_steps,
             changes: plan.changes.len(),
-            existing: Some(plan.changes.values().filter_map(Change::before).count()),
-            unchanged: plan.unchanged.iter().map(|key| escape(key)).collect(),
+            before: Some(names.into_iter().map(|name| fingerprint(&plan.base, name)).collect()),
+unchanged: plan.unchanged.iter().map(|key| escape(key)).collect(),
             document: String::from_utf8_lossy(&plan.document).into_owned(),
         };
         let staged = serde_json::json!(staged).to_string();
+        let fields = &staged[1..];
+        let staged = format!("{DIGEST_FIELD}{}\",{fields}", digest(&values, fields));
         let chunks = staged.as_bytes().chunks(CHUNK_BYTES).enumerate();
         let chunks =
             chunks.map(|(index, chunk)| Operation::put(self.plan_key(id, index), chunk.to_vec()));
@@ -221,7 +246,8 @@ impl Config {
         format!("{}{STAGED_PLAN}reserved", self.prefix.staged_prefix(id))
     }
 
-    /// Reads the staged keys, and checks that they are exactly what one user wrote.
+    /// Reads the staged keys, and checks that they are exactly what one user wrote: the author of the plan's first
+    /// chunk, which has the digest of all the rest.
     #[boxed_future]
     pub(super) async fn read_staged(&self, id: u64) -> Result<Staged, ConfigError> {
         let changed = || conflict("the staged values".to_owned());
@@ -229,22 +255,16 @@ impl Config {
             .client
             .history_with_authors(self.plan_key(id, 0), 1, linearizable())
             .await?;
-        let revision = found
-            .history
-            .entries
-            .first()
-            .ok_or_else(changed)?
-            .entry
-            .revision;
-        let dir = self.prefix.staged_prefix(id).into();
+        let first = &found.history.entries.first().ok_or_else(changed)?.entry;
+ let (revision, mut is_one_write) = (first.revision, true);
+let dir = self.prefix.staged_prefix(id).into();
         let (mut values, mut plan) = (StagedValues::new(), Vec::new());
         for entry in self
             .read_dir(dir, "staged keys", TXN_OPERATIONS_MAX, MESSAGE_MAX_BYTES)
             .await?
         {
-            if entry.revision != revision {
-                return Err(changed());
-            } else if let Some(key) = entry.key.strip_prefix(STAGED_PUT) {
+            is_one_write &= entry.revision == revision;
+ if let Some(key) = entry.key.strip_prefix(STAGED_PUT) {
                 values.insert(Bytes::copy_from_slice(key), Some(entry.value));
             } else if let Some(key) = entry.key.strip_prefix(STAGED_DELETE) {
                 values.insert(Bytes::copy_from_slice(key), None);
@@ -252,12 +272,19 @@ impl Config {
                 plan.extend_from_slice(&entry.value);
             }
         }
-        let plan = serde_json::from_slice::<StagedPlan>(&plan).ok();
+        let plan = std::str::from_utf8(&plan).map_err(|_| changed())?.trim_end();
+        let stated = plan.strip_prefix(DIGEST_FIELD).and_then(|rest| rest.split_once("\","));
+        let digest = digest(&values, stated.map_or(plan, |(_, fields)| fields));
+        let header = format!("{DIGEST_FIELD}{digest}\",");
+        if !(is_one_write || plan.starts_with(&header) && first.value.starts_with(header.as_bytes())) {
+            return Err(changed());
+        }
+        let plan = serde_json::from_str::<StagedPlan>(plan).ok();
         let plan = plan
             .filter(|plan| plan.changes == values.len())
             .ok_or_else(changed)?;
         Ok(Staged {
-            values,
+            values, digest,
             revision,
             user: found.authors.into_iter().next().flatten(),
             plan,
@@ -278,7 +305,7 @@ impl Config {
         ))
     }
 
-    /// Plans the final step, unless a key of the bundle has been written since it was staged.
+    /// Plans the final step, unless a key of the bundle has changed since it was staged.
     #[boxed_future]
     pub(super) async fn plan_of(&self, staged: &Staged, step: u64) -> Result<Plan, ConfigError> {
         let state = self.read().await?;
@@ -300,30 +327,21 @@ impl Config {
                 .ok_or_else(|| self.key_conflict(&key))?;
             bundle.insert(key, stored.value.clone());
         }
-        if let Some(key) = bundle
-            .keys()
-            .chain(&removed)
-            .find(|key| state.revision_of(key) > Some(staged.revision))
-        {
-            return Err(self.key_conflict(key));
+        let names: BTreeSet<&Bytes> = bundle.keys().chain(&removed).collect();
+        for (index, name) in names.into_iter().enumerate() {
+            let is_unchanged = match &staged.plan.before {
+                Some(before) => before.get(index) == Some(&fingerprint(&state, name)),
+                None => state.revision_of(name) <= Some(staged.revision),
+            };
+            if !is_unchanged {
+                return Err(self.key_conflict(name));
+            }
         }
-        let existing = staged
-            .values
-            .keys()
-            .filter_map(|key| state.revision_of(key))
-            .count();
-        if staged
-            .plan
-            .existing
-            .is_some_and(|before| before != existing)
-        {
-            return Err(conflict("a key of the bundle was deleted".to_owned()));
-        }
-        Ok(Plan::new(state, bundle, &ExtraKeys::Remove(&removed))?
+Ok(Plan::new(state, bundle, &ExtraKeys::Remove(&removed))?
             .with_document(staged.plan.document.clone().into()))
     }
 
-    pub(super) fn key_conflict(&self, name: &[u8]) -> ConfigError {
+    fn key_conflict(&self, name: &[u8]) -> ConfigError {
         conflict(String::from_utf8_lossy(&self.prefix.key(name)).into_owned())
     }
 
@@ -333,14 +351,11 @@ impl Config {
         &self,
         completed: &Rollout,
         revision: Revision,
-        staged: &Staged,
-    ) -> Result<(), ConfigError> {
-        let plan = self.plan_of(staged, completed.step).await?;
+        staged: &Staged, plan: &Plan) -> Result<(), ConfigError> {
         let config = self.clone().keep_history(staged.plan.keep_steps);
         let record = self.replace_record(Some(revision), completed);
         config
-            .step(
-                &plan,
+            .step(plan,
                 StepKind::Apply,
                 None,
                 &staged.plan.author,
