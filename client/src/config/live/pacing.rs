@@ -32,7 +32,8 @@ impl RestartTurn {
     /// Lets another instance restart.
     pub async fn release(&mut self) {
         if let Some(lock) = self.0.take() {
-            let _ = timeout(CLOSE_TIMEOUT, lock.unlock()).await;
+            // A slow request continues, or the next instance would have to wait until the lease expires.
+let _ = timeout(CLOSE_TIMEOUT, tokio::spawn(lock.unlock())).await;
         }
     }
 }

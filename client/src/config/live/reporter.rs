@@ -65,13 +65,24 @@ async fn report_under_new_lease(shared: &Shared, key: &Bytes) -> Result<(), Clie
                 ..WriteOptions::default()
             };
             let value = serde_json::json!(report).to_string();
-            let _in_flight = shared.report_lock.lock().await;
-            shared.client.put_with(key.clone(), value, options).await?;
-            stored = report;
+            let in_flight = shared.report_lock.lock().await;
+            let result = shared.client.put_with(key.clone(), value, options).await;
+            drop(in_flight);
+            match result {
+                Ok(_) => stored = report,
+                // The lease must stay alive: it holds the stored report, and this write may still be applied.
+                Err(error) if error.is_retryable() => {
+                    stored = None;
+                    tokio::time::sleep(environment::jittered(retry_delay(&error))).await;
+                    states.mark_changed();
+                }
+                Err(error) => return Err(error),
+            }
         }
-        tokio::select! {
-            _ = states.changed() => {}
+tokio::select! {
+            biased;
             _ = keeper.lost() => return Ok(()),
+            _ = states.changed() => {}
         }
     }
 }
