@@ -107,14 +107,17 @@ async fn values_outlast_the_cluster_until_it_is_restored() {
     assert_eq!(read(&cluster, "out"), "lost");
     let from_copy = format!("exec --prefix app --cache {dir}/cache -- printenv V");
     assert_eq!(cluster.expect_line(0, &from_copy).await.text(), "lost");
-    let empty = cluster.expect_line(0, "exec --prefix app -- true").await;
+    let empty = cluster.expect_line(0, "exec --prefix other -- true").await;
     assert!(empty.stderr.contains("is empty"), "{empty:?}");
+    let _without_copy = spawn(&cluster, "exec --prefix app -- sh -c", "echo $V > late");
+    wait_for(&cluster, "errors", "until its keyspace is restored").await;
 
     cluster
         .expect_line(0, &format!("backup restore {dir}/backup"))
         .await;
     wait_for(&cluster, "starts", "lost saved").await;
     wait_for(&cluster, "out", "saved").await;
+wait_for(&cluster, "late", "saved").await;
     cluster.client().delete("app/v").await.unwrap();
     wait_for(&cluster, "out", "none").await;
     tokio::join!(stop(exec), stop(render));

@@ -8,6 +8,9 @@ use crate::PrefixQuota;
 /// The common prefix of all step directories.
 pub const CONFIG_FOLDERS: &str = ".quorate/config/prefix/";
 
+/// The entry of an error's metadata that names a keyspace whose restore is in progress.
+pub const RESTORING_METADATA: &str = "restoring";
+
 /// A prefix's configuration history may be this many times as large as the prefix's quota.
 const HISTORY_QUOTA_FACTOR: u64 = 16;
 /// Keys and bytes that a history may use in addition, so that a small quota leaves space for step records.

@@ -85,7 +85,8 @@ impl Shared {
 impl Client {
     /// Reads the configuration under a prefix, and starts to follow it. With `cache_dir` and a `cached` rung
     /// in `ladder`, a last-known-good copy is used if the cluster cannot provide the values, or if the
-    /// program's first [report](LiveConfig::report) is a failure.
+    /// program's first [report](LiveConfig::report) is a failure. Without a copy, it waits for as long as
+    /// the keyspace is being restored, or other instances wait for its restore.
     ///
     /// # Errors
     ///
@@ -106,7 +107,7 @@ impl Client {
             })
             .await?;
         let name = cached.prefix().escape_ascii().to_string();
-        let live = Startup::read(cached, ladder).await?.follow(false);
+        let live = Startup::read(cached, ladder, |_| ()).await?.follow(false);
         if live.delivered.is_empty() {
             live.shared.warn(format!(
                 "the prefix `{name}` is empty; check the prefix, the keyspace and the endpoints"
@@ -278,7 +279,7 @@ impl LiveConfig {
     }
 
     /// Stops following, and removes the instance's report. A rollout continues without this instance; one that
-    /// is dropped instead counts as crashed.
+    /// is dropped instead counts as crashed, because an error that ends the program drops it too.
     pub async fn close(mut self) {
         // A cancelled write could overwrite the last report.
         let _idle = tokio::time::timeout(CLOSE_TIMEOUT, self.shared.report_lock.lock()).await;

@@ -1,12 +1,18 @@
 //! The first read of an instance. It leaves the last-known-good copy unchanged until the values have worked.
 
-use quorate_types::chain;
+use std::time::Duration;
 
-use super::state::InstanceState;
+use quorate_types::chain;
+use quorate_types::config_keys::RESTORING_METADATA;
+
+use super::state::{AWAITS_RESTORE, InstanceState};
 use super::versions::{Version, Versions};
-use super::{ConfigValues, LiveConfig};
+use super::{ConfigValues, LiveConfig, bundle_of};
 use crate::cached::{Cached, CachedError, CachedLadder, file};
 use crate::response::Receipt;
+
+const RESTORE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const WAITING: &str = "the prefix is empty until its keyspace is restored; waiting for that, or for a new version";
 
 /// The values with which a program starts. For Quorate's own programs; not part of the client's API.
 #[doc(hidden)]
@@ -21,16 +27,35 @@ pub struct Startup {
 }
 
 impl Startup {
-    /// Reads the values from a server, or else from the copy.
+    /// Reads the values from a server, or else from the copy. Without a copy, it warns and waits while a restore is
+    /// in progress, or other instances wait for one.
     ///
     /// # Errors
     ///
     /// See [`CachedError`].
-    pub async fn read(cached: Cached, ladder: CachedLadder) -> Result<Self, CachedError> {
+    pub async fn read(cached: Cached, ladder: CachedLadder, warn: impl FnOnce(&str)) -> Result<Self, CachedError> {
         cached.use_for_instance();
         let is_usable = cached.age().is_some_and(|age| Some(age) <= ladder.max_age);
         let copy = is_usable.then(|| cached.version());
-        let (state, refusal) = cached.read_with_refusal(&ladder).await?;
+        let mut warn = Some(warn);
+        let (state, refusal) = loop {
+            let is_waiting = warn.is_none();
+            match cached.read_with_refusal(&ladder).await {
+                Err(CachedError::Unanswered { source, .. }) if is_waiting || source.metadata(RESTORING_METADATA).is_some() => {}
+                Err(error) => return Err(error),
+                Ok(read) if is_usable || !cached.version().values.is_empty() => break read,
+                Ok(read) => {
+                    if !cached.is_restore_awaited().await.unwrap_or(is_waiting) {
+                        // A restore may have ended between the two reads.
+                        break if is_waiting { cached.read_with_refusal(&ladder).await? } else { read };
+                    }
+                }
+            }
+            if let Some(warn) = warn.take() {
+                warn(WAITING);
+            }
+            tokio::time::sleep(RESTORE_POLL_INTERVAL).await;
+        };
         let versions = Versions::new(cached.version(), copy);
         let startup = Self {
             cached,
@@ -86,6 +111,14 @@ impl Startup {
 }
 
 impl Cached {
+    /// Whether another instance has kept its values from a lost keyspace. `None` if the reports cannot be read.
+    async fn is_restore_awaited(&self) -> Option<bool> {
+        let config = self.client().config(bundle_of(self.prefix())?.as_str()).ok()?;
+        let reports = config.instances().await.ok()?;
+        Some(reports.values().any(|report| report.detail == AWAITS_RESTORE))
+    }
+
+
     /// The copy in memory.
     pub(super) fn version(&self) -> Version {
         let snapshot = self.snapshot();

@@ -10,6 +10,8 @@ use crate::cached::Snapshot;
 
 /// Maximum length of the reason for a failure.
 const DETAIL_MAX_CHARACTERS: usize = 200;
+/// The reason that an instance reports while its keyspace is replaced. New instances look for it.
+pub(super) const AWAITS_RESTORE: &str = "waiting for a restore or a new version";
 
 /// The version and health that an instance reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -208,7 +210,7 @@ impl InstanceState {
         let (assignment, failure) = if self.awaits_restore {
             (
                 Assignment::default(),
-                Some("waiting for a restore or a new version"),
+                Some(AWAITS_RESTORE),
             )
         } else if lasting_failure.is_some() || values == self.current() {
             (

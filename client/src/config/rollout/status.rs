@@ -202,7 +202,7 @@ impl Config {
     }
 
     /// Reads the instances' reports. One that is invalid counts as unhealthy.
-    pub(super) async fn instances(&self) -> Result<Instances, ConfigError> {
+    pub(crate) async fn instances(&self) -> Result<Instances, ConfigError> {
         let dir = self.prefix.instance_key("");
         let entries = self
             .read_dir(
