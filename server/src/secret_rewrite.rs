@@ -217,7 +217,7 @@ impl Rewriter<'_> {
         let (keyring, mut values) = (gateway.keyring(), row.values.clone());
         for value in values.iter_mut().filter(|it| key_id(&it.payload).is_some()) {
             value.payload = match keyring.open(&row.key, &value.payload, Code::Unavailable) {
-Ok(plain) => plain,
+                Ok(plain) => plain,
                 Err(_) if row.key.starts_with(RESERVED_PREFIX.as_bytes()) => {
                     return Ok(Outcome::UnreadableHistory);
                 }
@@ -230,7 +230,10 @@ Ok(plain) => plain,
         let active;
         if is_secret(&keyspace.options, &row.key) {
             active = keyring.sealing_key(keyspace, deadline).await?;
-            for value in &mut values { value.payload = keyring.seal(&active, &row.key, &value.payload, gateway.random_bytes())?; }
+            for value in &mut values {
+                value.payload =
+                    keyring.seal(&active, &row.key, &value.payload, gateway.random_bytes())?;
+            }
         }
         let request = Request::CompareAndSet(v1::CompareAndSetRequest {
             keyspace: keyspace.name.clone(),
@@ -238,8 +241,16 @@ Ok(plain) => plain,
             expect: Some(v1::Expect {
                 state: Some(v1::expect::State::Revision(row.revision)),
             }),
-            value: v1::SavedRow { values, ..v1::SavedRow::default() }.encode_to_vec().into(),
- ttl_ms: row.values.first().and_then(|stored| self.remaining_ms(row.revision, stored))
+            value: v1::SavedRow {
+                values,
+                ..v1::SavedRow::default()
+            }
+            .encode_to_vec()
+            .into(),
+            ttl_ms: row
+                .values
+                .first()
+                .and_then(|stored| self.remaining_ms(row.revision, stored))
                 .map_or(0, |ms| ms.max(1)),
             lease: row.lease,
             ..v1::CompareAndSetRequest::default()

@@ -117,7 +117,7 @@ async fn values_outlast_the_cluster_until_it_is_restored() {
         .await;
     wait_for(&cluster, "starts", "lost saved").await;
     wait_for(&cluster, "out", "saved").await;
-wait_for(&cluster, "late", "saved").await;
+    wait_for(&cluster, "late", "saved").await;
     cluster.client().delete("app/v").await.unwrap();
     wait_for(&cluster, "out", "none").await;
     tokio::join!(stop(exec), stop(render));
@@ -217,4 +217,46 @@ async fn layers_are_merged_and_exposed_secrets_cause_a_warning() {
         assert_eq!(done.stderr.contains("--mode"), warns, "{done:?}");
         assert_eq!(read(&cluster, "out"), expected);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_writes_each_configuration_at_once() {
+    let cluster = Cluster::start(1).await;
+    let (dir, metadata) = (cluster.dir().display(), ".quorate/config/prefix");
+    let names = Vec::from_iter((100..700).map(|index| format!("k{index}=1")));
+    write(&cluster, "app.env", &names.join("\n"));
+    for line in [
+        format!("config apply app {dir}/app.env"),
+        format!("put {metadata}/app/instance/restart/0 held"),
+        format!("export --to {dir}/all.jsonl"),
+        format!("export app/ --to {dir}/values"),
+        "keyspace create new".to_owned(),
+        "range split app/k400 --keyspace new".to_owned(),
+        format!("import {dir}/all.jsonl --keyspace new"),
+        // This prefix has no steps, but an instance.
+        format!("put {metadata}/web/instance/a {{}} --keyspace new"),
+        format!("import {dir}/values --prefix web/ --keyspace new"),
+    ] {
+        cluster.expect_line(0, &line).await;
+    }
+    let client = cluster.client().keyspace("new").unwrap();
+    let revision = async |key: &str| {
+        client
+            .get(key.to_owned())
+            .await
+            .unwrap()
+            .entry
+            .map(|it| it.revision)
+    };
+    let first = revision("app/k100").await.unwrap();
+    assert_eq!(revision("app/k699").await, Some(first));
+    assert!(revision(&format!("{metadata}/app/head")).await > Some(first));
+    assert_eq!(
+        revision(&format!("{metadata}/app/instance/restart/0")).await,
+        None
+    );
+    assert_eq!(
+        revision("web/k100").await.unwrap(),
+        revision("web/k699").await.unwrap()
+    );
 }

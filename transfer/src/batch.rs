@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{Client, ClientError, Operation, WriteOptions};
+use quorate_client::{Client, ClientError, Operation, Txn, WriteOptions};
 
 use super::content::{Content, StoredValue};
 use super::import::{BatchOutcomes, KeyOutcome};
@@ -39,6 +39,8 @@ pub(super) struct BatchTarget<'a> {
     pub may_have_siblings: bool,
     /// Whether the keyspace has a default TTL.
     pub all_expire: bool,
+    /// Whether the writes form one transaction. The caller limits their size.
+    pub is_atomic: bool,
 }
 
 impl BatchTarget<'_> {
@@ -54,7 +56,7 @@ impl BatchTarget<'_> {
                         expires_at: None,
                     },
                 ] = &values[..]
-                && size_bytes + key.len() + value.len() <= BATCH_MAX_BYTES
+                && (self.is_atomic || size_bytes + key.len() + value.len() <= BATCH_MAX_BYTES)
             {
                 size_bytes += key.len() + value.len();
                 plain.push((at, *key, value));
@@ -63,10 +65,13 @@ impl BatchTarget<'_> {
         if plain.is_empty() {
             return Ok(outcomes);
         }
-        let gets = plain
-            .iter()
-            .map(|(_, key, _)| Operation::get((*key).clone()));
-        let present = self.client.batch(gets.collect()).await?.results;
+        let mut present = Vec::new();
+        for chunk in plain.chunks(BATCH_MAX_KEYS) {
+            let gets = chunk
+                .iter()
+                .map(|(_, key, _)| Operation::get((*key).clone()));
+            present.extend(self.client.batch(gets.collect()).await?.results);
+        }
         let (mut puts, mut written) = (Vec::new(), Vec::new());
         for ((at, key, value), present) in plain.into_iter().zip(present) {
             let size_bytes = value.len() as u64;
@@ -76,14 +81,32 @@ impl BatchTarget<'_> {
                 {
                     outcomes[at] = Some(KeyOutcome::Unchanged(size_bytes));
                 }
-                Ok(entry) if entry.is_none() || !self.may_have_siblings => {
+                found
+                    if self.is_atomic
+                        || found
+                            .as_ref()
+                            .is_ok_and(|it| it.is_none() || !self.may_have_siblings) =>
+                {
                     puts.push(Operation::put(key.clone(), value.clone()));
                     written.push((at, KeyOutcome::Written(size_bytes)));
                 }
                 Ok(_) | Err(_) => {}
             }
         }
-        if !puts.is_empty() {
+        if puts.is_empty() {
+            return Ok(outcomes);
+        }
+        if self.is_atomic {
+            self.client
+                .txn(
+                    puts.into_iter().fold(Txn::default(), Txn::then),
+                    self.write.clone(),
+                )
+                .await?;
+            for (at, outcome) in written {
+                outcomes[at] = Some(outcome);
+            }
+        } else {
             let done = self.client.batch_with(puts, self.write.clone()).await?;
             for ((at, outcome), result) in written.into_iter().zip(done.results) {
                 outcomes[at] = result.ok().map(|_| outcome);

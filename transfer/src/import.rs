@@ -10,12 +10,14 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quorate_client::ClientError;
+use quorate_client::config::ConfigPrefix;
 use quorate_types::{Effect, Reason, Timestamp};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::Observer;
 use super::batch::{BATCH_INITIAL_KEYS, next_batch_keys};
+use super::configurations::{Backlog, is_transient};
 use super::content::{Content, Write};
 use super::error::{TransferError, is_final};
 use super::source::{self, ImportOptions, Item, SkipKind, SourceEvent};
@@ -51,10 +53,15 @@ pub trait Store {
     fn has_batches(&self) -> bool {
         false
     }
-    /// Imports those of the keys that can share requests.
+    /// The prefixes that have steps or running instances.
+    fn configurations(&self) -> impl Future<Output = Vec<ConfigPrefix>> {
+        std::future::ready(Vec::new())
+    }
+    /// Imports those of the keys that can share requests, optionally in one transaction.
     fn import_batch(
         &self,
         items: &[(&Bytes, &Content)],
+        _is_atomic: bool,
     ) -> impl Future<Output = Result<BatchOutcomes, ClientError>> {
         std::future::ready(Ok(vec![None; items.len()]))
     }
@@ -119,7 +126,22 @@ pub async fn import<S: Store>(
     let mut in_flight = FuturesUnordered::new();
     let mut open = true;
     let mut fatal_error = None;
-    while open || !in_flight.is_empty() {
+    let mut backlog = Backlog::default();
+    for prefix in store.configurations().await {
+        backlog.add_configuration(&prefix);
+    }
+    loop {
+        while open && in_flight.len() < in_flight_max && !backlog.ready.is_empty() {
+            let count = batch_keys.min(backlog.ready.len());
+            in_flight.push(timed_transfer(
+                store,
+                backlog.ready.drain(..count).collect(),
+                &slots,
+            ));
+        }
+        if !open && in_flight.is_empty() {
+            break;
+        }
         tokio::select! {
             biased;
             () = &mut stop, if open => {
@@ -139,13 +161,49 @@ pub async fn import<S: Store>(
             }
             count = events.recv_many(&mut received, batch_keys), if open && in_flight.len() < in_flight_max => {
                 open = count > 0;
-                let items = received.drain(..).filter_map(|event| item_of(event, &mut summary, observer));
-                in_flight.push(timed_transfer(store, items.collect(), &slots));
+                for event in received.drain(..) {
+                    if let Some(item) = item_of(event, &mut summary, observer) {
+                        backlog.push(item, observer);
+                    }
+                }
             }
+        }
+    }
+    if fatal_error.is_none() && !summary.interrupted {
+        tokio::select! {
+            biased;
+            done = import_configurations(store, backlog, &slots, &mut summary, observer) => fatal_error = done.err(),
+            () = &mut stop => summary.interrupted = true,
         }
     }
     let result = final_result(&summary, fatal_error);
     (summary, result)
+}
+
+/// Writes each configuration in one transaction, and then, if no key has failed, the heads of their histories.
+async fn import_configurations<S: Store>(
+    store: &S,
+    mut backlog: Backlog,
+    slots: &Semaphore,
+    summary: &mut ImportSummary,
+    observer: &mut dyn Observer,
+) -> Result<(), TransferError> {
+    while let Some(items) = backlog.pop_configuration() {
+        for (name, result) in transfer(store, items, slots, true).await {
+            record_outcome(summary, observer, name, result)?;
+        }
+    }
+    let is_complete = summary.failed == 0;
+    for head in backlog.heads {
+        if is_complete {
+            let result = import_key(store, head.key, head.content).await;
+            record_outcome(summary, observer, head.name, result)?;
+        } else {
+            let problem = "not imported, because its bundle may be incomplete; fix the other errors, and import again";
+            record_failure(summary, observer, &head.name, problem);
+        }
+    }
+    Ok(())
 }
 
 fn final_result(
@@ -169,6 +227,10 @@ fn item_of(
     observer: &mut dyn Observer,
 ) -> Option<Item> {
     match event {
+        SourceEvent::Item(item) if is_transient(&item) => {
+            *summary.skipped.entry(SkipKind::Transient).or_default() += 1;
+            observer.on_progress(1, 0);
+        }
         SourceEvent::Item(item) => return Some(item),
         SourceEvent::Skipped { kind, name } => {
             *summary.skipped.entry(kind).or_default() += 1;
@@ -190,7 +252,7 @@ async fn timed_transfer<S: Store>(
     let item_bytes = |item: &Item| item.key.len() + item.content.size_bytes() as usize;
     let (keys, size_bytes) = (items.len(), items.iter().map(item_bytes).sum());
     let started = Instant::now();
-    let results = transfer(store, items, slots).await;
+    let results = transfer(store, items, slots, false).await;
     (
         results,
         next_batch_keys(keys, size_bytes, started.elapsed()),
@@ -202,12 +264,13 @@ async fn transfer<S: Store>(
     store: &S,
     items: Vec<Item>,
     slots: &Semaphore,
+    is_atomic: bool,
 ) -> Vec<(String, Result<KeyOutcome, ClientError>)> {
     let batch: Vec<_> = items
         .iter()
         .map(|item| (&item.key, &item.content))
         .collect();
-    let outcomes = match store.import_batch(&batch).await {
+    let outcomes = match store.import_batch(&batch, is_atomic).await {
         Ok(outcomes) => outcomes,
         // One invalid key fails the whole batch.
         Err(error) if is_final(&error) => vec![None; items.len()],
@@ -495,6 +558,28 @@ mod tests {
             observer.failed
         );
         assert_eq!(store.values.borrow()[&b"a"[..]], "1");
+    }
+
+    #[tokio::test]
+    async fn a_bundle_gets_its_head_only_with_all_its_keys_however_many() {
+        let (dir, store) = (tempfile::tempdir().unwrap(), Memory::default());
+        let (path, head) = (
+            dir.path().join("keys.jsonl"),
+            ".quorate/config/prefix/app/head",
+        );
+        let keys = [head.to_owned()]
+            .into_iter()
+            .chain((0..10_000).map(|index| format!("app/{index}")));
+        let lines =
+            Vec::from_iter(keys.map(|key| format!(r#"{{"key":"{key}","value":"1"}}"#))).join("\n");
+        for (ending, written, has_head) in [("\n{", 10_000, false), ("", 1, true)] {
+            std::fs::write(&path, format!("{lines}{ending}")).unwrap();
+            assert_eq!(run(&store, &path, "").await.0.written, written);
+            assert_eq!(
+                store.values.borrow().contains_key(head.as_bytes()),
+                has_head
+            );
+        }
     }
 
     #[tokio::test]

@@ -6,6 +6,7 @@
 
 mod batch;
 mod commands;
+mod configurations;
 mod content;
 mod error;
 mod export;

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_client::config::ConfigPrefix;
 use quorate_client::{Client, ClientError, Pipeline, ReadOptions, WriteOptions};
 use quorate_cluster::environment::{Clock, SystemClock};
 use quorate_types::{ConflictPolicy, FieldError, KeyspaceOptions, Ladder, Mode, Timestamp};
 
 use super::batch::BatchTarget;
+use super::configurations::CONFIGURATIONS_MAX;
 use super::content::{Content, Write};
 use super::import::{BatchOutcomes, Store};
 use super::rows::{EVENTUAL_LEVEL, content};
@@ -172,6 +174,7 @@ impl Store for PipelinedStore {
     async fn import_batch(
         &self,
         items: &[(&Bytes, &Content)],
+        is_atomic: bool,
     ) -> Result<BatchOutcomes, ClientError> {
         if !self.has_batches {
             return Ok(vec![None; items.len()]);
@@ -181,8 +184,20 @@ impl Store for PipelinedStore {
             write: &self.levels.write,
             may_have_siblings: self.may_have_siblings,
             all_expire: self.all_expire,
+            is_atomic,
         };
         target.import(items).await
+    }
+
+    async fn configurations(&self) -> Vec<ConfigPrefix> {
+        if !self.has_batches {
+            return Vec::new();
+        }
+        // An import needs no permission on the metadata. Its writes report other errors.
+        self.pipeline
+            .config_prefixes(CONFIGURATIONS_MAX)
+            .await
+            .unwrap_or_default()
     }
 
     fn now(&self) -> Timestamp {

@@ -52,6 +52,8 @@ pub enum SkipKind {
     EmptyDir,
     /// A key that has expired.
     Expired,
+    /// The state of a configuration instance or of a running rollout.
+    Transient,
 }
 
 impl SkipKind {
@@ -62,6 +64,7 @@ impl SkipKind {
             Self::SpecialFile => "special file",
             Self::EmptyDir => "empty folder",
             Self::Expired => "expired key",
+            Self::Transient => "instance or rollout record",
         }
     }
 
@@ -72,6 +75,7 @@ impl SkipKind {
             Self::SpecialFile => "special files",
             Self::EmptyDir => "empty folders",
             Self::Expired => "expired keys",
+            Self::Transient => "instance or rollout records",
         }
     }
 }

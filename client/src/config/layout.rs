@@ -94,6 +94,19 @@ impl ConfigPrefix {
         format!("{}{STAGING}", self.dir())
     }
 
+    /// Splits a key under [`CONFIG_FOLDERS`] into the prefix that it belongs to and its name, such as `head`.
+    #[doc(hidden)]
+    pub fn of_metadata(key: &[u8]) -> Option<(Self, &[u8])> {
+        let escaped = key
+            .strip_prefix(CONFIG_FOLDERS.as_bytes())?
+            .split(|byte| *byte == b'/')
+            .next()?;
+        let stem = unescape(&String::from_utf8_lossy(escaped)).unwrap_or_default();
+        let prefix = Self::new(&String::from_utf8_lossy(&stem)).ok()?;
+        let name = key.strip_prefix(prefix.dir().as_bytes())?;
+        Some((prefix, name))
+    }
+
     /// One step of a node's skip scan for rollouts. Given a key under [`CONFIG_FOLDERS`], returns its prefix if
     /// it is a staged key, and the greater key at which to continue.
     #[doc(hidden)]
@@ -107,12 +120,9 @@ impl ConfigPrefix {
         if *key < *staging {
             return (None, staging.into());
         }
-        let name = unescape(&String::from_utf8_lossy(&rest[..length])).unwrap_or_default();
-        let prefix = Self::new(&String::from_utf8_lossy(&name)).ok();
-        (
-            prefix.filter(|prefix| key.starts_with(prefix.staging_prefix().as_bytes())),
-            prefix_end(dir),
-        )
+        let staged =
+            Self::of_metadata(key).filter(|(_, name)| name.starts_with(STAGING.as_bytes()));
+        (staged.map(|(prefix, _)| prefix), prefix_end(dir))
     }
 
     /// The key of an instance's report.

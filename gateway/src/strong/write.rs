@@ -487,7 +487,11 @@ impl Gateway {
             .is_rewrite
             .then(|| validate::for_rewrite(&keyspace.options));
         let options = relaxed.as_ref().unwrap_or(&keyspace.options);
-        let (value, siblings) = if context.is_rewrite { rewritten_values(&request.value)? } else { (request.value.clone(), Vec::new()) };
+        let (value, siblings) = if context.is_rewrite {
+            rewritten_values(&request.value)?
+        } else {
+            (request.value.clone(), Vec::new())
+        };
         validate::key("key", &request.key, options)?;
         validate::value("value", &value, options)?;
         check_put_allowed(&request.key, options)?;
@@ -512,7 +516,7 @@ impl Gateway {
         let attach = self.attach(keyspace, &mut write, request.lease).await?;
         let operation = || {
             let (key, value) = (write.key.clone(), value.clone());
- command::Operation::Conditional(internal::Conditional {
+            command::Operation::Conditional(internal::Conditional {
                 write: Some(internal::Write {
                     key,
                     value,
@@ -522,7 +526,8 @@ impl Gateway {
                     lease_granted: attach.granted,
                 }),
                 expect: request.expect.clone(),
-                delete: false, siblings: siblings.clone(),
+                delete: false,
+                siblings: siblings.clone(),
             })
         };
         let resend = || {
@@ -581,7 +586,7 @@ fn delete_operation(key: Bytes, seen: Bytes, expected: Revision) -> command::Ope
             state: Some(v1::expect::State::Revision(expected.0)),
         }),
         delete: true,
-siblings: Vec::new(),
+        siblings: Vec::new(),
     })
 }
 

@@ -100,9 +100,12 @@ impl Machine {
             }
             Operation::Conditional(conditional) => {
                 let has_siblings = !conditional.siblings.is_empty();
-let outcome = self.conditional(revision, conditional, store)?;
-if has_siblings { revision = self.last_revision; }
-outcome }
+                let outcome = self.conditional(revision, conditional, store)?;
+                if has_siblings {
+                    revision = self.last_revision;
+                }
+                outcome
+            }
             Operation::Transaction(transaction) => {
                 self.transact(revision, transaction, results, store)?
             }
@@ -265,7 +268,9 @@ outcome }
                 self.leases.detach(&write.key);
                 store.delete(write.key, revision);
             }
-        } else if conditional.siblings.is_empty() { self.put(revision, revision, write, store); } else {
+        } else if conditional.siblings.is_empty() {
+            self.put(revision, revision, write, store);
+        } else {
             // Each value needs a log dot of its own, which raises the entry's revision, as for an update.
             let mut live = Vec::new();
             for (counter, value) in (revision.0..).zip(conditional.siblings) {
@@ -275,7 +280,8 @@ outcome }
             self.last_change = self.last_revision;
             self.leases.detach(&write.key);
             self.write_live_values(self.last_revision, write.key, &live, store)?;
-} Ok(ApplyOutcome::Compared {
+        }
+        Ok(ApplyOutcome::Compared {
             succeeded: true,
             current: None,
         })

@@ -650,7 +650,7 @@ mod tests {
                 write: Some(one(key, 1)),
                 expect: absent(),
                 delete: false,
-siblings: Vec::new(),
+                siblings: Vec::new(),
             })
         };
         assert!(is_full(&apply(conditional("xp2"))));
@@ -719,7 +719,7 @@ siblings: Vec::new(),
                     write: Some(one(&key, bytes)),
                     expect: absent(),
                     delete: draw(2) == 0,
-siblings: Vec::new(),
+                    siblings: Vec::new(),
                 }),
                 4 => Operation::Transaction(Transaction {
                     compare: vec![Compare {

@@ -775,7 +775,7 @@ fn replace_catalog(next: &wire::Catalog, expect: State) -> Command {
             state: Some(expect),
         }),
         delete: false,
-siblings: Vec::new(),
+        siblings: Vec::new(),
     };
     let operation = Some(command::Operation::Conditional(conditional));
     Command {

@@ -353,7 +353,7 @@ fn increment(key: Bytes, expected: u64) -> Command {
         }),
         expect: Some(Expect { state: Some(state) }),
         delete: false,
-siblings: Vec::new(),
+        siblings: Vec::new(),
     };
     Command {
         operation: Some(command::Operation::Conditional(conditional)),

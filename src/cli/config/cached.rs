@@ -59,7 +59,9 @@ impl CachedArgs {
         };
         let cached = client.cached(options).await.map_err(cached_error)?;
         let warn = |warning: &str| output.notice(&format!("warning: {warning}"));
-let startup = Startup::read(cached, ladder, warn).await.map_err(cached_error)?;
+        let startup = Startup::read(cached, ladder, warn)
+            .await
+            .map_err(cached_error)?;
         let receipt = &startup.receipt;
         // Standard output is reserved for the child process or the rendered result.
         if output.receipt && output.is_json() {

@@ -37,10 +37,16 @@ pub(super) fn convert_operands(template: &str, syntax: &SyntaxConfig) -> Result<
         let is_separator = separates_operands(&token, position);
         if is_separator {
             let is_concatenated = matches!(token, Token::Tilde);
-            if let Some(start) = operand.start.filter(|_| operand.is_concatenated || is_concatenated) {
+            if let Some(start) = operand
+                .start
+                .filter(|_| operand.is_concatenated || is_concatenated)
+            {
                 insertions.extend([(start, " ("), (previous_end, ")|string ")]);
             }
-            operand = Operand { start: None, is_concatenated };
+            operand = Operand {
+                start: None,
+                is_concatenated,
+            };
         } else {
             operand.start.get_or_insert(span.start_offset as usize);
         }
@@ -57,7 +63,9 @@ pub(super) fn convert_operands(template: &str, syntax: &SyntaxConfig) -> Result<
             Token::BlockStart => Position::Statement,
             _ if is_separator => Position::Operand,
             Token::Dot | Token::Pipe | Token::Ident("is" | "not") => Position::Name,
-            Token::Minus | Token::Mul | Token::Div | Token::FloorDiv | Token::Mod | Token::Pow => Position::Operand,
+            Token::Minus | Token::Mul | Token::Div | Token::FloorDiv | Token::Mod | Token::Pow => {
+                Position::Operand
+            }
             _ => Position::Operator,
         };
     }
@@ -78,9 +86,19 @@ fn separates_operands(token: &Token<'_>, position: Position) -> bool {
         Token::Ident(_) => position == Position::Statement,
         // As prefixes, they unpack arguments.
         Token::Mul | Token::Pow => position == Position::Operand,
-        Token::Str(_) | Token::String(_) | Token::Int(_) | Token::Int128(_) | Token::Float(_)
-        | Token::Div | Token::FloorDiv | Token::Mod | Token::Dot | Token::Pipe
-        | Token::ParenOpen | Token::BracketOpen | Token::BraceOpen => false,
+        Token::Str(_)
+        | Token::String(_)
+        | Token::Int(_)
+        | Token::Int128(_)
+        | Token::Float(_)
+        | Token::Div
+        | Token::FloorDiv
+        | Token::Mod
+        | Token::Dot
+        | Token::Pipe
+        | Token::ParenOpen
+        | Token::BracketOpen
+        | Token::BraceOpen => false,
         _ => true,
     }
 }

@@ -87,7 +87,7 @@ pub fn render(
     text::install(&mut environment, &spellings);
     let text = concatenation::convert_operands(template, environment.syntax())
         .and_then(|template| environment.render_named_str(name, &template, context! {}))
-.map_err(|error| TemplateError {
+        .map_err(|error| TemplateError {
             name: name.to_owned(),
             line: error.line().unwrap_or(1),
             describe_error: describe_error(&error),
@@ -278,29 +278,68 @@ mod tests {
     #[test]
     fn operators_and_filters_convert_to_the_same_text() {
         let expressions = [
-            "'' ~ v", "v ~ ''", "'%s'|format(v)", "'%(a)s'|format(a=v)", "'%(a)s'|format({'a': v})", "v|trim", "v|indent",
-            "v|safe", "v|e", "v|lower", "v|pprint", "'x'|replace('x', v)", "[v]|map('trim')|first",
-            "[{'a': v}]|join(attribute='a')", "[{'a': v}]|join('', 'a')", 
+            "'' ~ v",
+            "v ~ ''",
+            "'%s'|format(v)",
+            "'%(a)s'|format(a=v)",
+            "'%(a)s'|format({'a': v})",
+            "v|trim",
+            "v|indent",
+            "v|safe",
+            "v|e",
+            "v|lower",
+            "v|pprint",
+            "'x'|replace('x', v)",
+            "[v]|map('trim')|first",
+            "[{'a': v}]|join(attribute='a')",
+            "[{'a': v}]|join('', 'a')",
         ];
         for text in ["true", "null", "1.20", "[false, [null]]"] {
             for expression in expressions {
-                check(&format!("{{% set v = '{text}'|fromjson %}}{{{{ {expression} }}}}"), Ok(text));
+                check(
+                    &format!("{{% set v = '{text}'|fromjson %}}{{{{ {expression} }}}}"),
+                    Ok(text),
+                );
             }
         }
-        check("{{ '%d%% %-5s|%.1f'|format(true, true, '1.20'|fromjson) }}", Ok("1% true |1.2"));
+        check(
+            "{{ '%d%% %-5s|%.1f'|format(true, true, '1.20'|fromjson) }}",
+            Ok("1% true |1.2"),
+        );
         check("{{ 'a'|indent(1, true) }} {{ none|upper }}", Ok(" a NULL"));
     }
 
     #[test]
     fn concatenation_keeps_its_precedence() {
         for (template, expected) in [
-            ("é~{{- 'é~' ~ true~none -}} {# ~ #}{% raw %}{{ ~ }}{% endraw %}", "é~é~truenull{{ ~ }}"),
-            ("{{ 2 * -3 ~ -1 ~ 2 ** 3 ~ (3 - 1 ~ '')|int if false else 2 * -3 ~ -1 }}", "-6-1"),
-            ("{{ 'a' + 1 ~ [true ~ 1][0]|upper ~ {'if': none}.if }}", "a1TRUE1null"),
-            ("{{ 1 is not in [1] ~ 4 is divisibleby 2 ~ x is defined }}", "falsetruefalse"),
-            ("{% if not 1 ~ 2 == '1' and 1 ~ 2 not in 3 ~ 4 %}a{% endif %}", "a"),
-            ("{% for c in 1 ~ true recursive %}{{ c }}{% endfor %}", "1true"),
-            ("{% macro m(a=1 ~ none) %}{{ a ~ (1 if false) }}{% endmacro %}{{ m() ~ m(*2 ~ '') }}", "1null2"),
+            (
+                "é~{{- 'é~' ~ true~none -}} {# ~ #}{% raw %}{{ ~ }}{% endraw %}",
+                "é~é~truenull{{ ~ }}",
+            ),
+            (
+                "{{ 2 * -3 ~ -1 ~ 2 ** 3 ~ (3 - 1 ~ '')|int if false else 2 * -3 ~ -1 }}",
+                "-6-1",
+            ),
+            (
+                "{{ 'a' + 1 ~ [true ~ 1][0]|upper ~ {'if': none}.if }}",
+                "a1TRUE1null",
+            ),
+            (
+                "{{ 1 is not in [1] ~ 4 is divisibleby 2 ~ x is defined }}",
+                "falsetruefalse",
+            ),
+            (
+                "{% if not 1 ~ 2 == '1' and 1 ~ 2 not in 3 ~ 4 %}a{% endif %}",
+                "a",
+            ),
+            (
+                "{% for c in 1 ~ true recursive %}{{ c }}{% endfor %}",
+                "1true",
+            ),
+            (
+                "{% macro m(a=1 ~ none) %}{{ a ~ (1 if false) }}{% endmacro %}{{ m() ~ m(*2 ~ '') }}",
+                "1null2",
+            ),
         ] {
             check(template, Ok(expected));
         }
@@ -309,7 +348,7 @@ mod tests {
         check("{{ nothing|join }}", Err("undefined"));
     }
 
-#[test]
+    #[test]
     fn runaway_template_runs_out_of_fuel() {
         let nested = "{% for a in range(9999) %}{% for b in range(9999) %}{% for c in range(9) %}\
                       {% endfor %}{% endfor %}{% endfor %}";

@@ -108,7 +108,7 @@ async fn a_rollout_that_cannot_commit_stops_at_once_and_is_listed() {
     let followers = Followers::start(&cluster, "app", 2).await;
     for (line, words) in [
         ("put app/v hotfix", "app/v"),
-("delete app/v", "app/v"),
+        ("delete app/v", "app/v"),
         // Not even the record of the rollout can grow now.
         ("keyspace alter default --quota 100", "QUOTA_EXCEEDED"),
     ] {
@@ -151,17 +151,31 @@ async fn a_rollout_that_cannot_commit_stops_at_once_and_is_listed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rollout_outlasts_a_mark_and_a_rotation() {
-    let (keys, old, new) = (tempfile::NamedTempFile::new().unwrap(), "o".repeat(32), "n".repeat(32));
+    let (keys, old, new) = (
+        tempfile::NamedTempFile::new().unwrap(),
+        "o".repeat(32),
+        "n".repeat(32),
+    );
     std::fs::write(&keys, &old).unwrap();
-    let cluster = Cluster::start_with(1, &[format!("--secret-keys={}", keys.path().display())]).await;
+    let cluster =
+        Cluster::start_with(1, &[format!("--secret-keys={}", keys.path().display())]).await;
     cluster.expect_line(0, "upgrade finish").await;
     apply(&cluster, 0, "{v: old, same: 1, removed: 1}", "--yes").await;
     let (client, config) = (cluster.client(), cluster.client().config("app").unwrap());
-    let mut live = client.live_config("app", None, CachedLadder::default_level()).await.unwrap();
+    let mut live = client
+        .live_config("app", None, CachedLadder::default_level())
+        .await
+        .unwrap();
     let first = live.current();
     live.report(&first, Ok(()));
     wait_for_status(&config, |status| status.instances.len() == 1).await;
-    apply(&cluster, 0, "{v: new, same: 1}", "--prune --stages 1 --bake 1ms --detach").await;
+    apply(
+        &cluster,
+        0,
+        "{v: new, same: 1}",
+        "--prune --stages 1 --bake 1ms --detach",
+    )
+    .await;
     wait_for_state(&config, Updating).await;
     while !matches!(live.next().await, LiveEvent::Changed(_)) {}
 

@@ -183,14 +183,33 @@ async fn siblings_keep_their_order_and_expiry_through_a_mark_and_a_rotation() {
         ..WriteOptions::default()
     };
     client.put("s/a", "first").await.unwrap();
-    for (value, ttl) in [("second", Some(std::time::Duration::from_secs(3600))), ("third", None)] {
-        client.put_with("s/a", value, WriteOptions { ttl, ..beside.clone() }).await.unwrap();
+    for (value, ttl) in [
+        ("second", Some(std::time::Duration::from_secs(3600))),
+        ("third", None),
+    ] {
+        client
+            .put_with(
+                "s/a",
+                value,
+                WriteOptions {
+                    ttl,
+                    ..beside.clone()
+                },
+            )
+            .await
+            .unwrap();
     }
     let read = async |level: &str| {
-        let options = ReadOptions { ladder: Some(level.parse().unwrap()), ..ReadOptions::default() };
+        let options = ReadOptions {
+            ladder: Some(level.parse().unwrap()),
+            ..ReadOptions::default()
+        };
         let got = client.get_with("s/a", options).await.unwrap();
         let values = got.entry.into_iter().chain(got.siblings);
-        (Vec::from_iter(values.map(|it| (it.value, it.expires_at))), got.receipt.context)
+        (
+            Vec::from_iter(values.map(|it| (it.value, it.expires_at))),
+            got.receipt.context,
+        )
     };
     let (before, _) = read("eventual:all").await;
     assert_eq!(before.len(), 3);
@@ -204,6 +223,16 @@ async fn siblings_keep_their_order_and_expiry_through_a_mark_and_a_rotation() {
     assert_eq!(read("linearizable").await.0, before);
     let (after, context) = read("eventual:all").await;
     assert_eq!(after, before);
-    client.put_with("s/a", "merged", WriteOptions { context: Some(context), ..beside }).await.unwrap();
+    client
+        .put_with(
+            "s/a",
+            "merged",
+            WriteOptions {
+                context: Some(context),
+                ..beside
+            },
+        )
+        .await
+        .unwrap();
     assert_eq!(read("eventual:all").await.0.len(), 1);
 }

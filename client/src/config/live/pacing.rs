@@ -33,7 +33,7 @@ impl RestartTurn {
     pub async fn release(&mut self) {
         if let Some(lock) = self.0.take() {
             // A slow request continues, or the next instance would have to wait until the lease expires.
-let _ = timeout(CLOSE_TIMEOUT, tokio::spawn(lock.unlock())).await;
+            let _ = timeout(CLOSE_TIMEOUT, tokio::spawn(lock.unlock())).await;
         }
     }
 }

@@ -79,7 +79,7 @@ async fn report_under_new_lease(shared: &Shared, key: &Bytes) -> Result<(), Clie
                 Err(error) => return Err(error),
             }
         }
-tokio::select! {
+        tokio::select! {
             biased;
             _ = keeper.lost() => return Ok(()),
             _ = states.changed() => {}

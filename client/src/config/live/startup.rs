@@ -12,7 +12,8 @@ use crate::cached::{Cached, CachedError, CachedLadder, file};
 use crate::response::Receipt;
 
 const RESTORE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-const WAITING: &str = "the prefix is empty until its keyspace is restored; waiting for that, or for a new version";
+const WAITING: &str =
+    "the prefix is empty until its keyspace is restored; waiting for that, or for a new version";
 
 /// The values with which a program starts. For Quorate's own programs; not part of the client's API.
 #[doc(hidden)]
@@ -33,7 +34,11 @@ impl Startup {
     /// # Errors
     ///
     /// See [`CachedError`].
-    pub async fn read(cached: Cached, ladder: CachedLadder, warn: impl FnOnce(&str)) -> Result<Self, CachedError> {
+    pub async fn read(
+        cached: Cached,
+        ladder: CachedLadder,
+        warn: impl FnOnce(&str),
+    ) -> Result<Self, CachedError> {
         cached.use_for_instance();
         let is_usable = cached.age().is_some_and(|age| Some(age) <= ladder.max_age);
         let copy = is_usable.then(|| cached.version());
@@ -41,13 +46,18 @@ impl Startup {
         let (state, refusal) = loop {
             let is_waiting = warn.is_none();
             match cached.read_with_refusal(&ladder).await {
-                Err(CachedError::Unanswered { source, .. }) if is_waiting || source.metadata(RESTORING_METADATA).is_some() => {}
+                Err(CachedError::Unanswered { source, .. })
+                    if is_waiting || source.metadata(RESTORING_METADATA).is_some() => {}
                 Err(error) => return Err(error),
                 Ok(read) if is_usable || !cached.version().values.is_empty() => break read,
                 Ok(read) => {
                     if !cached.is_restore_awaited().await.unwrap_or(is_waiting) {
                         // A restore may have ended between the two reads.
-                        break if is_waiting { cached.read_with_refusal(&ladder).await? } else { read };
+                        break if is_waiting {
+                            cached.read_with_refusal(&ladder).await?
+                        } else {
+                            read
+                        };
                     }
                 }
             }
@@ -113,11 +123,17 @@ impl Startup {
 impl Cached {
     /// Whether another instance has kept its values from a lost keyspace. `None` if the reports cannot be read.
     async fn is_restore_awaited(&self) -> Option<bool> {
-        let config = self.client().config(bundle_of(self.prefix())?.as_str()).ok()?;
+        let config = self
+            .client()
+            .config(bundle_of(self.prefix())?.as_str())
+            .ok()?;
         let reports = config.instances().await.ok()?;
-        Some(reports.values().any(|report| report.detail == AWAITS_RESTORE))
+        Some(
+            reports
+                .values()
+                .any(|report| report.detail == AWAITS_RESTORE),
+        )
     }
-
 
     /// The copy in memory.
     pub(super) fn version(&self) -> Version {

@@ -208,10 +208,7 @@ impl InstanceState {
             .as_ref()
             .or(rejection.map(|it| &it.reason));
         let (assignment, failure) = if self.awaits_restore {
-            (
-                Assignment::default(),
-                Some(AWAITS_RESTORE),
-            )
+            (Assignment::default(), Some(AWAITS_RESTORE))
         } else if lasting_failure.is_some() || values == self.current() {
             (
                 self.assignment?,

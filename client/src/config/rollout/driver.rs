@@ -234,10 +234,11 @@ impl RolloutDriver {
             }
             _ if next.selected != rollout.selected || checked_at.elapsed() >= CHECK_INTERVAL => {
                 if known.is_outdated(&self.config).await? {
- let _permit = PLANS.acquire().await;
- let staged = self.validated_values(rollout, &known).await?;
- known = Preconditions::validate(&self.as_author(&staged)?, rollout, &staged).await?;
-}
+                    let _permit = PLANS.acquire().await;
+                    let staged = self.validated_values(rollout, &known).await?;
+                    known = Preconditions::validate(&self.as_author(&staged)?, rollout, &staged)
+                        .await?;
+                }
                 self.check_writes(&known).await?;
                 checked_at = Instant::now();
             }
@@ -397,17 +398,21 @@ impl RolloutDriver {
         &self,
         completed: &Rollout,
         revision: Revision,
-        known: &Preconditions, ) -> Result<(), Interruption> {
+        known: &Preconditions,
+    ) -> Result<(), Interruption> {
         let _permit = PLANS.acquire().await;
         let staged = self.validated_values(completed, known).await?;
         let config = self.as_author(&staged)?;
         let plan = config.plan_of(&staged, completed.step).await?;
-        match config.commit_rollout(completed, revision, &staged, &plan).await {
+        match config
+            .commit_rollout(completed, revision, &staged, &plan)
+            .await
+        {
             // The step compares revisions. The next plan shows whether a value has changed too.
             Err(error @ ConfigError::Moved { .. }) => return Err(Interruption::Error(error)),
             result => result?,
         }
-self.host.on_end(completed);
+        self.host.on_end(completed);
         Ok(())
     }
 

@@ -71,6 +71,9 @@ impl Preconditions {
     /// Whether a key of the bundle has been written, if only to encrypt the same value again.
     pub(super) async fn is_outdated(&self, config: &Config) -> Result<bool, ConfigError> {
         let entries = config.read_entries(true).await?;
-        Ok(self.revisions.iter().any(|(name, revision)| entries.get(name).map(|stored| stored.revision) != *revision))
+        Ok(self
+            .revisions
+            .iter()
+            .any(|(name, revision)| entries.get(name).map(|stored| stored.revision) != *revision))
     }
 }

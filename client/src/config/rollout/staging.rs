@@ -41,7 +41,7 @@ struct StagedPlan {
     changes: usize,
     /// The [`fingerprint`] of each key of the bundle before the rollout, in key order. `None` from earlier releases.
     before: Option<Vec<String>>,
-/// The bundle's other keys, escaped.
+    /// The bundle's other keys, escaped.
     unchanged: Vec<String>,
     document: String,
 }
@@ -56,7 +56,7 @@ pub(super) struct Staged {
     pub digest: String,
     /// The revision at which the plan was written.
     revision: Revision,
-/// The user whom the cluster recorded as their writer.
+    /// The user whom the cluster recorded as their writer.
     pub user: Option<String>,
     plan: StagedPlan,
 }
@@ -85,7 +85,9 @@ fn digest(values: &StagedValues, plan: &str) -> String {
 /// A short hash of a key's value. Empty if the key does not exist.
 fn fingerprint(state: &ConfigState, name: &Bytes) -> String {
     let stored = state.entries.get(name);
-    stored.map_or_else(String::new, |it| content_hash(&it.value)[..FINGERPRINT_DIGITS].to_owned())
+    stored.map_or_else(String::new, |it| {
+        content_hash(&it.value)[..FINGERPRINT_DIGITS].to_owned()
+    })
 }
 
 pub(super) fn conflict(what: String) -> ConfigError {
@@ -200,15 +202,26 @@ impl Config {
     }
 
     fn staged_keys(&self, id: u64, plan: &Plan, author: &str) -> Vec<Operation> {
-        let values: StagedValues = plan.changes.iter().map(|(key, change)| (key.clone(), change.after().cloned())).collect();
-        let changes = values.iter().map(|(key, value)| self.stage(id, key, value.as_ref()));
+        let values: StagedValues = plan
+            .changes
+            .iter()
+            .map(|(key, change)| (key.clone(), change.after().cloned()))
+            .collect();
+        let changes = values
+            .iter()
+            .map(|(key, value)| self.stage(id, key, value.as_ref()));
         let names: BTreeSet<&Bytes> = values.keys().chain(&plan.unchanged).collect();
-let staged = StagedPlan {
+        let staged = StagedPlan {
             author: author.to_owned(),
             keep_steps: self.keep_steps,
             changes: plan.changes.len(),
-            before: Some(names.into_iter().map(|name| fingerprint(&plan.base, name)).collect()),
-unchanged: plan.unchanged.iter().map(|key| escape(key)).collect(),
+            before: Some(
+                names
+                    .into_iter()
+                    .map(|name| fingerprint(&plan.base, name))
+                    .collect(),
+            ),
+            unchanged: plan.unchanged.iter().map(|key| escape(key)).collect(),
             document: String::from_utf8_lossy(&plan.document).into_owned(),
         };
         let staged = serde_json::json!(staged).to_string();
@@ -256,15 +269,15 @@ unchanged: plan.unchanged.iter().map(|key| escape(key)).collect(),
             .history_with_authors(self.plan_key(id, 0), 1, linearizable())
             .await?;
         let first = &found.history.entries.first().ok_or_else(changed)?.entry;
- let (revision, mut is_one_write) = (first.revision, true);
-let dir = self.prefix.staged_prefix(id).into();
+        let (revision, mut is_one_write) = (first.revision, true);
+        let dir = self.prefix.staged_prefix(id).into();
         let (mut values, mut plan) = (StagedValues::new(), Vec::new());
         for entry in self
             .read_dir(dir, "staged keys", TXN_OPERATIONS_MAX, MESSAGE_MAX_BYTES)
             .await?
         {
             is_one_write &= entry.revision == revision;
- if let Some(key) = entry.key.strip_prefix(STAGED_PUT) {
+            if let Some(key) = entry.key.strip_prefix(STAGED_PUT) {
                 values.insert(Bytes::copy_from_slice(key), Some(entry.value));
             } else if let Some(key) = entry.key.strip_prefix(STAGED_DELETE) {
                 values.insert(Bytes::copy_from_slice(key), None);
@@ -272,11 +285,17 @@ let dir = self.prefix.staged_prefix(id).into();
                 plan.extend_from_slice(&entry.value);
             }
         }
-        let plan = std::str::from_utf8(&plan).map_err(|_| changed())?.trim_end();
-        let stated = plan.strip_prefix(DIGEST_FIELD).and_then(|rest| rest.split_once("\","));
+        let plan = std::str::from_utf8(&plan)
+            .map_err(|_| changed())?
+            .trim_end();
+        let stated = plan
+            .strip_prefix(DIGEST_FIELD)
+            .and_then(|rest| rest.split_once("\","));
         let digest = digest(&values, stated.map_or(plan, |(_, fields)| fields));
         let header = format!("{DIGEST_FIELD}{digest}\",");
-        if !(is_one_write || plan.starts_with(&header) && first.value.starts_with(header.as_bytes())) {
+        if !(is_one_write
+            || plan.starts_with(&header) && first.value.starts_with(header.as_bytes()))
+        {
             return Err(changed());
         }
         let plan = serde_json::from_str::<StagedPlan>(plan).ok();
@@ -284,7 +303,8 @@ let dir = self.prefix.staged_prefix(id).into();
             .filter(|plan| plan.changes == values.len())
             .ok_or_else(changed)?;
         Ok(Staged {
-            values, digest,
+            values,
+            digest,
             revision,
             user: found.authors.into_iter().next().flatten(),
             plan,
@@ -337,7 +357,7 @@ let dir = self.prefix.staged_prefix(id).into();
                 return Err(self.key_conflict(name));
             }
         }
-Ok(Plan::new(state, bundle, &ExtraKeys::Remove(&removed))?
+        Ok(Plan::new(state, bundle, &ExtraKeys::Remove(&removed))?
             .with_document(staged.plan.document.clone().into()))
     }
 
@@ -351,11 +371,14 @@ Ok(Plan::new(state, bundle, &ExtraKeys::Remove(&removed))?
         &self,
         completed: &Rollout,
         revision: Revision,
-        staged: &Staged, plan: &Plan) -> Result<(), ConfigError> {
+        staged: &Staged,
+        plan: &Plan,
+    ) -> Result<(), ConfigError> {
         let config = self.clone().keep_history(staged.plan.keep_steps);
         let record = self.replace_record(Some(revision), completed);
         config
-            .step(plan,
+            .step(
+                plan,
                 StepKind::Apply,
                 None,
                 &staged.plan.author,

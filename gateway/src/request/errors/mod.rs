@@ -17,8 +17,8 @@ use std::time::Duration;
 use quorate_cluster::access::view::AccessError as AccessRefusal;
 use quorate_eventual::EventualError;
 use quorate_proto::v1;
-use quorate_types::config_keys::RESTORING_METADATA;
 use quorate_types::causal::Dots;
+use quorate_types::config_keys::RESTORING_METADATA;
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{
     Effect, FieldError, LeaseId, Mode, NodeId, RangeId, Reason, Refusal, RequestHandle, Revision,
@@ -727,12 +727,13 @@ impl GatewayError {
             Self::DiskFull(full) => put("node", full.node.to_string()),
             Self::LeaseExists { id } => put("lease", id.to_string()),
             Self::Restoring(name) => put(RESTORING_METADATA, name.clone()),
-Self::Eventual(error) => eventual_metadata(error, put),
+            Self::Eventual(error) => eventual_metadata(error, put),
             Self::Access(refusal) => access_metadata(refusal, put),
             Self::NotImplemented { .. }
             | Self::TopologyUnknown
             | Self::CatalogUnknown
-            | Self::AlreadyInUse(_) | Self::TimedOut
+            | Self::AlreadyInUse(_)
+            | Self::TimedOut
             | Self::LeaseLimit { .. }
             | Self::ClockOffset { .. }
             | Self::DataLoss { .. }
