@@ -48,14 +48,6 @@ pub(crate) fn wall_clock() -> Timestamp {
     }
 }
 
-/// This machine's uptime, including time spent suspended, which `Instant` omits. `None` if the
-/// system does not report it.
-pub(crate) fn uptime() -> Option<Duration> {
-    let text = std::fs::read_to_string("/proc/uptime").ok()?;
-    let seconds: f64 = text.split_ascii_whitespace().next()?.parse().ok()?;
-    Duration::try_from_secs_f64(seconds).ok()
-}
-
 /// A random client ID, unique with high probability. Never 0, which means "none".
 pub(crate) fn random_client_id() -> ClientId {
     ClientId(random_u64().max(1))

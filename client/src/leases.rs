@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
+use quorate_platform::platform;
 use quorate_proto::v1;
 use quorate_types::limits::KEEP_ALIVES_MAX;
 use quorate_types::{FieldError, LeaseId, Revision};
@@ -15,7 +16,6 @@ use tokio::time::Instant;
 
 use crate::attempts::CallOptions;
 use crate::client::Client;
-use crate::environment;
 use crate::error::ClientError;
 use crate::options::WriteOptions;
 use crate::request::{Request, Response};
@@ -325,9 +325,9 @@ impl Client {
 /// suspended. `Instant` stops during suspension, but leases keep expiring.
 async fn wait_until(until: Instant) -> Duration {
     loop {
-        let (started, uptime) = (Instant::now(), environment::uptime());
+        let (started, clock) = (Instant::now(), platform().continuous_clock());
         tokio::time::sleep_until(until.min(started + SUSPEND_CHECK_INTERVAL)).await;
-        let elapsed = environment::uptime().zip(uptime);
+        let elapsed = platform().continuous_clock().zip(clock);
         let elapsed = elapsed.map_or(Duration::ZERO, |(now, then)| now.saturating_sub(then));
         let suspended = elapsed.saturating_sub(started.elapsed());
         if suspended >= SUSPENDED_MIN {

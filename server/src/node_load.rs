@@ -4,13 +4,13 @@
 //! Only real processes measure their load, because a simulated node must depend on its seed alone.
 
 use std::collections::VecDeque;
-use std::fs;
 use std::num::NonZero;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::thread::available_parallelism;
 use std::time::Duration;
 
+use quorate_platform::platform;
 use quorate_raft::NodeLoad;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -27,8 +27,6 @@ const GROWTH_WINDOW: Duration = Duration::from_secs(DAY_SECONDS);
 const GROWTH_SPAN_MIN: Duration = Duration::from_secs(3 * 60 * 60);
 
 const DAY_SECONDS: u64 = 24 * 60 * 60;
-/// Linux reports CPU time to user space in hundredths of a second (`USER_HZ`).
-const TICKS_PER_SECOND: f64 = 100.0;
 /// The unit of the block count that `stat` reports.
 const BLOCK_BYTES: u64 = 512;
 
@@ -48,7 +46,7 @@ async fn measure(dir: PathBuf, sender: watch::Sender<NodeLoad>) {
     let mut last_sized: Option<Instant> = None;
     while !sender.is_closed() {
         let at = started.elapsed();
-        if let Some(seconds) = cpu_seconds() {
+        if let Some(seconds) = platform().cpu_time().map(|time| time.as_secs_f64()) {
             busy.add(at, seconds);
         }
         if last_sized.is_none_or(|last_sized| last_sized.elapsed() >= DIR_INTERVAL) {
@@ -63,7 +61,7 @@ async fn measure(dir: PathBuf, sender: watch::Sender<NodeLoad>) {
         if let Some(share) = load.cpu_share {
             metrics::gauge!(CPU_METRIC).set(share);
         }
-        if let Some(bytes) = resident_bytes() {
+        if let Some(bytes) = platform().resident_bytes().map(|bytes| bytes as f64) {
             metrics::gauge!("quorate_resident_memory_bytes").set(bytes);
         }
         sender.send_replace(load);
@@ -120,27 +118,6 @@ impl Trend {
     }
 }
 
-/// The CPU time used since process start, or `None` if the OS does not report it.
-fn cpu_seconds() -> Option<f64> {
-    parse_cpu_seconds(&fs::read_to_string("/proc/self/stat").ok()?)
-}
-
-/// The resident memory of this process, or `None` if the OS does not report it.
-fn resident_bytes() -> Option<f64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let kib = status.split_once("VmRSS:")?.1.split_whitespace().next()?;
-    Some(kib.parse::<f64>().ok()? * 1024.0)
-}
-
-/// Sums the user and system time in a line of `/proc/PID/stat`.
-fn parse_cpu_seconds(stat: &str) -> Option<f64> {
-    // The program name is in parentheses and may contain any character.
-    let (_, after_name) = stat.rsplit_once(')')?;
-    let mut times = after_name.split_whitespace().skip(11);
-    let mut ticks = || times.next()?.parse::<f64>().ok();
-    Some((ticks()? + ticks()?) / TICKS_PER_SECOND)
-}
-
 /// The disk usage of a directory. Files that are deleted during the walk are skipped.
 fn disk_usage_bytes(dir: &Path) -> u64 {
     let files = WalkDir::new(dir).into_iter().flatten();
@@ -151,6 +128,8 @@ fn disk_usage_bytes(dir: &Path) -> u64 {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+
+    use std::fs;
 
     use super::*;
 
@@ -168,14 +147,6 @@ mod tests {
         (5..=20).for_each(|at| trend.add(second(at), 8.0));
         assert_eq!(trend.rate_per_second(second(4)), Some(0.0));
         assert_eq!(trend.readings.len(), 11);
-    }
-
-    #[test]
-    fn cpu_time_is_parsed_from_proc_stat() {
-        let stat = "7 (a) b (c) S 1 7 7 0 -1 4194304 90 0 0 0 250 50 0 0 20 0 9 0 88 1 2 3";
-        assert_eq!(parse_cpu_seconds(stat), Some(3.0));
-        assert_eq!(parse_cpu_seconds("7 (a) S 1"), None);
-        assert!(cpu_seconds().is_some());
     }
 
     #[test]

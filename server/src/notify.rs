@@ -52,19 +52,9 @@ fn send(name: &OsStr, state: ServiceState) -> io::Result<()> {
 
 fn address(name: &OsStr) -> io::Result<SocketAddr> {
     match name.as_bytes().strip_prefix(b"@") {
-        Some(name) => abstract_address(name),
+        Some(name) => quorate_platform::platform().abstract_socket(name),
         None => SocketAddr::from_pathname(name),
     }
-}
-
-#[cfg(target_os = "linux")]
-fn abstract_address(name: &[u8]) -> io::Result<SocketAddr> {
-    <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn abstract_address(_: &[u8]) -> io::Result<SocketAddr> {
-    Err(io::ErrorKind::Unsupported.into())
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use std::fs::File;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use quorate_platform::platform;
 use rustix::process::{Pid, Signal as Number};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
@@ -38,10 +39,8 @@ const SIGNAL_RETENTION: Duration = Duration::from_secs(1);
 
 /// The arguments that `job` passes to its guard.
 pub(super) struct GuardArgs {
-    /// PID of the command that started the guard.
-    pub(super) parent_pid: i32,
-    /// The pipe's file descriptor in that process.
-    pub(super) pipe_fd: i32,
+    /// Where to open the pipe from the command.
+    pub(super) pipe_path: String,
     /// Grace period for the program's leftover processes; `None` leaves them running.
     pub(super) grace: Option<Duration>,
     /// The program is killed after this long without a heartbeat; `None` disables the check.
@@ -50,13 +49,12 @@ pub(super) struct GuardArgs {
 
 impl GuardArgs {
     /// Encodes the settings as arguments, which precede the program and its arguments.
-    pub(super) fn arguments(&self) -> [String; 4] {
+    pub(super) fn arguments(&self) -> [String; 3] {
         let millis = |time: Option<Duration>| {
             time.map_or_else(|| NONE.to_owned(), |time| time.as_millis().to_string())
         };
         [
-            self.parent_pid.to_string(),
-            self.pipe_fd.to_string(),
+            self.pipe_path.clone(),
             millis(self.grace),
             millis(self.heartbeat_timeout),
         ]
@@ -69,8 +67,7 @@ impl GuardArgs {
             millis => Some(Some(Duration::from_millis(millis.parse().ok()?))),
         };
         Some(Self {
-            parent_pid: next()?.parse().ok()?,
-            pipe_fd: next()?.parse().ok()?,
+            pipe_path: next()?,
             grace: time(next()?)?,
             heartbeat_timeout: time(next()?)?,
         })
@@ -99,9 +96,7 @@ fn guard(args: &GuardArgs, command: Vec<OsString>) -> Result<Exit, CliError> {
     let failed = |error| CliError::file("start", NAME.as_ref(), error);
     let runtime = Builder::new_current_thread().enable_all().build();
     runtime.map_err(failed)?.block_on(async {
-        // Opening the pipe this way keeps the program from inheriting it.
-        let pipe = format!("/proc/{}/fd/{}", args.parent_pid, args.pipe_fd);
-        let pipe = File::open(pipe).and_then(Receiver::from_file);
+        let pipe = File::open(&args.pipe_path).and_then(Receiver::from_file);
         let mut guard = Guard {
             pipe: pipe.map_err(failed)?,
             signals: ForwardedSignals::listen().map_err(failed)?,
@@ -135,7 +130,7 @@ impl Guard {
             .split_first()
             .ok_or_else(|| CliError::usage("no COMMAND", ""))?;
         let failed = |error| CliError::file("run", program.as_ref(), error);
-        descendants::adopt_orphans();
+        platform().adopt_orphans();
         let mut child_exits = signal(SignalKind::child()).map_err(failed)?;
         let child = std::process::Command::new(program).args(arguments).spawn();
         let program = Pid::from_child(&child.map_err(failed)?);

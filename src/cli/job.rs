@@ -6,12 +6,12 @@
 
 use std::ffi::OsString;
 use std::io::{PipeReader, PipeWriter, Write};
-use std::os::fd::AsRawFd;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use rustix::process::{Signal, getpid};
+use quorate_platform::platform;
+use rustix::process::Signal;
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
@@ -63,20 +63,26 @@ impl Job {
         prepare: impl FnOnce(&mut Command),
     ) -> Result<Self, CliError> {
         let failed = |error| CliError::file("start", guard::NAME.as_ref(), error);
+        if platform().this_process().is_none() {
+            let problem = "failed to list processes, so the command could not be stopped";
+            return Err(CliError::refused(
+                Exit::Failed,
+                problem,
+                "mount /proc, or install /bin/ps",
+            ));
+        }
         let terminates_leftovers = options.leftovers == Leftovers::Terminate;
         if terminates_leftovers {
             // If the guard is killed, its orphans are reparented to this process.
-            descendants::adopt_orphans();
+            platform().adopt_orphans();
         }
         let (reader, writer) = std::io::pipe().map_err(failed)?;
         let guard_args = GuardArgs {
-            parent_pid: getpid().as_raw_pid(),
-            pipe_fd: reader.as_raw_fd(),
+            pipe_path: platform().share_pipe(&reader).map_err(failed)?,
             grace: terminates_leftovers.then_some(options.grace),
             heartbeat_timeout: options.heartbeat_timeout,
         };
-        // Runs the current binary, even if its file has since been replaced.
-        let mut guard = Command::new("/proc/self/exe");
+        let mut guard = Command::new(platform().executable().map_err(failed)?);
         guard.arg0(guard::NAME);
         guard.args(guard_args.arguments()).args(command);
         prepare(&mut guard);

@@ -33,7 +33,7 @@ pub(super) struct ForwardedSignals(Vec<(Number, Signal)>);
 impl ForwardedSignals {
     /// Starts listening. SIGHUP stays ignored if it already was (`nohup`).
     pub(super) fn listen() -> io::Result<Self> {
-        let hangup_is_ignored = is_ignored(Number::HUP);
+        let hangup_is_ignored = quorate_platform::platform().ignores_hangup();
         let listened = FORWARDED
             .into_iter()
             .filter(|number| *number != Number::HUP || !hangup_is_ignored)
@@ -77,12 +77,4 @@ fn listen(number: Number) -> io::Result<Signal> {
 fn listen_error(error: io::Error) -> CliError {
     let message = format!("cannot listen for signals: {error}");
     CliError::refused(Exit::Failed, message, "")
-}
-
-/// Whether this process was started with the signal ignored. False if that cannot be determined.
-fn is_ignored(number: Number) -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    ignored.is_some_and(|mask| mask & (1 << (number.as_raw() - 1)) != 0)
 }

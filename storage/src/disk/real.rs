@@ -11,6 +11,8 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use quorate_platform::{CachedRead, platform};
+
 use super::blocking::{is_multi_threaded, run_blocking};
 use super::worker::spawn_thread;
 use super::{DirLock, Disk, DiskFile, Notifier, OpenMode, PAGE_BYTES, Space, Worker, WorkerHandle};
@@ -24,7 +26,6 @@ const FILE_MODE: u32 = 0o600;
 const STAT_BLOCK_BYTES: u64 = 512;
 /// Gives about a tenth of a busy thread's CPU share. The work must still finish, because flushes
 /// may be waiting for it.
-#[cfg(target_os = "linux")]
 const BACKGROUND_NICENESS: i32 = 10;
 
 /// Files and threads of the operating system.
@@ -122,11 +123,8 @@ impl Disk for RealDisk {
         spawn_thread(name, bell, worker)
     }
 
-    /// Linux only: on other systems the priority applies to the whole process.
-    #[cfg(target_os = "linux")]
     fn give_way(&self) {
-        // If this is not permitted, the work runs at normal priority.
-        let _ = rustix::process::nice(BACKGROUND_NICENESS);
+        platform().lower_thread_priority(BACKGROUND_NICENESS);
     }
 
     fn pause(&self, time: Duration) {
@@ -173,37 +171,6 @@ struct RealFile {
     file: File,
 }
 
-/// The outcome of a non-blocking read from the page cache.
-#[cfg_attr(not(target_os = "linux"), expect(dead_code))]
-enum CachedRead {
-    /// All bytes were read.
-    Hit,
-    /// Some bytes are not cached.
-    Miss,
-    /// The OS or file system does not support non-blocking reads.
-    Unsupported,
-}
-
-impl RealFile {
-    #[cfg(target_os = "linux")]
-    fn read_cached(&self, buffer: &mut [u8], offset: u64) -> CachedRead {
-        use rustix::io::{Errno, ReadWriteFlags, preadv2};
-
-        let wanted = buffer.len();
-        let into = &mut [io::IoSliceMut::new(buffer)];
-        match preadv2(&self.file, into, offset, ReadWriteFlags::NOWAIT) {
-            Ok(read) if read == wanted => CachedRead::Hit,
-            Ok(_) | Err(Errno::AGAIN) => CachedRead::Miss,
-            Err(_) => CachedRead::Unsupported,
-        }
-    }
-
-    #[cfg(not(target_os = "linux"))]
-    fn read_cached(&self, _buffer: &mut [u8], _offset: u64) -> CachedRead {
-        CachedRead::Unsupported
-    }
-}
-
 impl DiskFile for RealFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
@@ -214,7 +181,7 @@ impl DiskFile for RealFile {
             return self.file.read_exact_at(buffer, offset);
         }
         // Most reads hit the page cache and take less time than handing tasks to another thread.
-        match self.read_cached(buffer, offset) {
+        match platform().read_cached(&self.file, buffer, offset) {
             CachedRead::Hit => Ok(()),
             CachedRead::Miss => run_blocking(|| self.file.read_exact_at(buffer, offset)),
             CachedRead::Unsupported => self.file.read_exact_at(buffer, offset),
@@ -237,10 +204,8 @@ impl DiskFile for RealFile {
         Ok(())
     }
 
-    #[cfg(target_os = "linux")]
     fn evict_from_cache(&self) {
-        // This is only advice, so a failure is harmless.
-        let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
+        platform().evict_from_cache(&self.file);
     }
 
     fn allocated_bytes(&self) -> io::Result<u64> {
@@ -255,14 +220,8 @@ impl DiskFile for RealFile {
         }
     }
 
-    #[cfg(target_os = "linux")]
     fn punch_hole(&self, bytes: Range<u64>) -> io::Result<()> {
-        use rustix::fs::{FallocateFlags, fallocate};
-
-        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        Ok(run_blocking(|| {
-            fallocate(&self.file, flags, bytes.start, bytes.end - bytes.start)
-        })?)
+        run_blocking(|| platform().punch_hole(&self.file, bytes))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::repository::{lines_of, manifest, manifest_paths, relative, report, rust_files};
 
 /// The workspace crates that each crate may depend on, except in tests.
-const MAY_DEPEND_ON: [(&str, &[&str]); 22] = [
+const MAY_DEPEND_ON: [(&str, &[&str]); 23] = [
     ("quorate-types", &[]),
     ("quorate-allocator", &[]),
+    ("quorate-platform", &[]),
     ("quorate-documents", &[]),
     ("quorate-proto", &["quorate-types"]),
-    ("quorate-storage", &["quorate-types"]),
+    ("quorate-storage", &["quorate-platform", "quorate-types"]),
     ("quorate-tls", &["quorate-types"]),
     (
         "quorate-cluster",
@@ -57,6 +58,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 22] = [
     (
         "quorate-server",
         &[
+            "quorate-platform",
             "quorate-types",
             "quorate-documents",
             "quorate-proto",
@@ -73,6 +75,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 22] = [
     (
         "quorate-client",
         &[
+            "quorate-platform",
             "quorate-types",
             "quorate-documents",
             "quorate-proto",
@@ -142,6 +145,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 22] = [
     (
         "quorate",
         &[
+            "quorate-platform",
             "quorate-allocator",
             "quorate-types",
             "quorate-documents",
@@ -193,6 +197,38 @@ fn consensus_is_named_in_one_crate() {
             let code: String = line.split('"').step_by(2).collect();
             paths.iter().any(|path| code.contains(path))
         }),
+    );
+}
+
+#[test]
+fn linux_is_named_in_one_crate() {
+    let names = [
+        "target_os",
+        "os::linux",
+        "\"/proc",
+        "\"/sys/",
+        "subreaper(",
+        "prctl",
+        "fadvise",
+        "preadv2",
+        "PUNCH_HOLE",
+        "pidfd",
+        "memfd",
+        "inotify",
+    ];
+    // The lab's network namespaces and the comparisons with other stores run only on Linux.
+    let exempt = ["platform/", "jepsen/lab/", "bench/side-by-side/", "tests/"];
+    let mut found = Vec::new();
+    for (path, text) in rust_files() {
+        if path.contains("src/") && !exempt.iter().any(|dir| path.starts_with(dir)) {
+            let code = text.split("\nmod tests {").next().unwrap_or_default();
+            let used = names.iter().filter(|name| code.contains(**name));
+            found.extend(used.map(|name| format!("{path}: {name}")));
+        }
+    }
+    report(
+        "move this to `quorate-platform`, and give it a fallback",
+        found,
     );
 }
 

@@ -19,9 +19,10 @@ const HOST_NAME_MAX_BYTES: usize = 64;
 
 /// The host name with a random suffix, so that a restart cannot hide a crash.
 pub(super) fn new_instance_name() -> String {
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname")
-        .or_else(|_| std::env::var("HOSTNAME"))
-        .unwrap_or_else(|_| "instance".to_owned());
+    let host = quorate_platform::platform()
+        .host_name()
+        .or_else(|| std::env::var("HOSTNAME").ok())
+        .unwrap_or_else(|| "instance".to_owned());
     let host = host
         .chars()
         .filter(|next| next.is_ascii_alphanumeric() || "._-".contains(*next));
