@@ -136,10 +136,15 @@ impl Client {
 impl PendingRequest<'_> {
     /// Fills in the keyspace and request ID if the caller omitted them, and looks up the range.
     fn prepare(&mut self, id_source: RequestIdSource) {
-        if let Some(keyspace) = request::keyspace_mut(&mut self.request)
+        if let Some(keyspace) = self.request.keyspace_mut()
             && keyspace.is_empty()
         {
             keyspace.push_str(&self.client.keyspace);
+        }
+        // Sessions start with a token of their own, so other requests need none in their receipt.
+        if let Some(consistency) = self.request.consistency_mut() {
+            let consistency = consistency.get_or_insert_default();
+            consistency.no_session = consistency.session_token.is_empty();
         }
         if self.request.is_write() {
             self.assign_id(id_source);

@@ -33,6 +33,7 @@ pub(crate) fn consistency(
         session_token: token.clone(),
         fence,
         best_available,
+        no_session: false,
     }))
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::v1;
+use quorate_types::limits::HISTORY_ENTRIES_MAX;
 use quorate_types::{RequestHandle, Revision};
 
 use crate::attempts::CallOptions;
@@ -89,7 +90,13 @@ impl Client {
         let request = Request::History(v1::HistoryRequest {
             keyspace: self.keyspace.to_string(),
             key: key.into(),
-            limit,
+            // With a limit, the server returns all versions or an error, never a shorter page.
+            limit: if limit == 0 {
+                HISTORY_ENTRIES_MAX as u32
+            } else {
+                limit
+            },
+            page_token: Bytes::new(),
             consistency: options.consistency()?,
         });
         match self

@@ -79,29 +79,6 @@ pub(crate) fn request_id_mut(request: &mut Request) -> Option<&mut Option<v1::Re
     }
 }
 
-/// The request's keyspace field.
-pub(crate) fn keyspace_mut(request: &mut Request) -> Option<&mut String> {
-    match request {
-        Request::Get(get) => Some(&mut get.keyspace),
-        Request::Put(put) => Some(&mut put.keyspace),
-        Request::Delete(delete) => Some(&mut delete.keyspace),
-        Request::Scan(scan) => Some(&mut scan.keyspace),
-        Request::Query(query) => Some(&mut query.keyspace),
-        Request::Aggregate(aggregate) => Some(&mut aggregate.keyspace),
-        Request::Batch(batch) => Some(&mut batch.keyspace),
-        Request::CompareAndSet(cas) => Some(&mut cas.keyspace),
-        Request::Txn(txn) => Some(&mut txn.keyspace),
-        Request::Update(update) => Some(&mut update.keyspace),
-        Request::History(history) => Some(&mut history.keyspace),
-        Request::AwaitConverged(wait) => Some(&mut wait.keyspace),
-        Request::LeaseGrant(grant) => Some(&mut grant.keyspace),
-        Request::LeaseKeepAlive(keep_alive) => Some(&mut keep_alive.keyspace),
-        Request::LeaseRevoke(revoke) => Some(&mut revoke.keyspace),
-        Request::LeaseShow(show) => Some(&mut show.keyspace),
-        Request::Outcome(_) => None,
-    }
-}
-
 /// The request's keyspace, if it has one.
 pub(crate) fn keyspace_name(request: &Request) -> Option<&str> {
     Some(match request {

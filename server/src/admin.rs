@@ -7,6 +7,7 @@ use quorate_gateway::Gateway;
 use quorate_gateway::access::{Principal, RequiresPermissions};
 use quorate_gateway::request::deadline;
 use quorate_gateway::request::errors::GatewayError;
+use quorate_gateway::request::fields::default_keyspace;
 use quorate_proto::v1;
 use quorate_proto::v1::admin_server::Admin;
 use quorate_raft::{ReplaceError, ReplaceStep, UpdateError};
@@ -105,8 +106,9 @@ impl Admin for AdminService {
 
     async fn create_index(
         &self,
-        request: Request<v1::CreateIndexRequest>,
+        mut request: Request<v1::CreateIndexRequest>,
     ) -> Result<Response<v1::CreateIndexResponse>, Status> {
+        default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
         let response = self
@@ -118,8 +120,9 @@ impl Admin for AdminService {
 
     async fn drop_index(
         &self,
-        request: Request<v1::DropIndexRequest>,
+        mut request: Request<v1::DropIndexRequest>,
     ) -> Result<Response<v1::DropIndexResponse>, Status> {
+        default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
         let response = self
@@ -131,8 +134,9 @@ impl Admin for AdminService {
 
     async fn list_indexes(
         &self,
-        request: Request<v1::ListIndexesRequest>,
+        mut request: Request<v1::ListIndexesRequest>,
     ) -> Result<Response<v1::ListIndexesResponse>, Status> {
+        default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
         let response = self
@@ -144,8 +148,9 @@ impl Admin for AdminService {
 
     async fn create_link(
         &self,
-        request: Request<v1::CreateLinkRequest>,
+        mut request: Request<v1::CreateLinkRequest>,
     ) -> Result<Response<v1::CreateLinkResponse>, Status> {
+        default_keyspace(&mut request.get_mut().keyspace);
         let deadline = deadline_of(&request)?;
         let response = create_link(&self.gateway, request.into_inner(), deadline);
         Ok(Response::new(response.await?))
@@ -246,8 +251,9 @@ impl Admin for AdminService {
 
     async fn split_range(
         &self,
-        request: Request<v1::SplitRangeRequest>,
+        mut request: Request<v1::SplitRangeRequest>,
     ) -> Result<Response<v1::SplitRangeResponse>, Status> {
+        default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
         let response = self
@@ -260,8 +266,9 @@ impl Admin for AdminService {
 
     async fn merge_range(
         &self,
-        request: Request<v1::MergeRangeRequest>,
+        mut request: Request<v1::MergeRangeRequest>,
     ) -> Result<Response<v1::MergeRangeResponse>, Status> {
+        default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
         let response = self
@@ -309,8 +316,9 @@ impl Admin for AdminService {
 
     async fn rewrite_secrets(
         &self,
-        request: Request<v1::RewriteSecretsRequest>,
+        mut request: Request<v1::RewriteSecretsRequest>,
     ) -> Result<Response<v1::RewriteSecretsResponse>, Status> {
+        default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
         let page =
@@ -331,8 +339,9 @@ impl Admin for AdminService {
 
     async fn explain(
         &self,
-        request: Request<v1::ExplainRequest>,
+        mut request: Request<v1::ExplainRequest>,
     ) -> Result<Response<v1::ExplainResponse>, Status> {
+        default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let name = &request.get_ref().keyspace;
         self.gateway.boxed().learn_keyspace(name).await;

@@ -31,6 +31,9 @@ pub const SCAN_ROWS_MAX: usize = 10_000;
 /// Most bytes of keys and values in one page of a scan; the row that crosses it is the last.
 pub const SCAN_BYTES_MAX: usize = 4 << 20;
 
+/// Most versions in one page of a history.
+pub const HISTORY_ENTRIES_MAX: usize = 1000;
+
 /// Most operations in one batch.
 pub const BATCH_OPERATIONS_MAX: usize = 4096;
 

@@ -115,6 +115,9 @@ pub const EVENTUAL_SPLITS_VERSION: ClusterVersion = ClusterVersion(9);
 /// and the ranges of a split keyspace, behave like one copy.
 pub const ONE_COPY_VERSION: ClusterVersion = ClusterVersion(10);
 
+/// From this version, a history has pages. Older nodes ignore the page token.
+pub const HISTORY_PAGES_VERSION: ClusterVersion = ClusterVersion(10);
+
 impl CatalogView {
     /// The cluster version. Features of higher versions must not be used yet.
     pub fn cluster_version(&self) -> ClusterVersion {

@@ -18,10 +18,8 @@ use quorate_types::limits::LEASE_KEYS_MAX;
 use quorate_types::{Author, LeaseId, Reason, RequestHandle, boxed_future};
 
 use super::Principal;
-use super::audit::code_of;
 use crate::dispatch::request_bytes;
 use crate::gateway::Gateway;
-use crate::metrics::OperationLabel;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace_of;
@@ -44,25 +42,8 @@ pub struct LeaseAccess<'a> {
 }
 
 impl Gateway {
-    /// Authorizes a client's request and serves it.
-    ///
-    /// # Errors
-    ///
-    /// `UNAUTHENTICATED`, `PERMISSION_DENIED`, or any error of [`Gateway::serve`].
-    pub(crate) async fn authorize_and_serve(
-        &self,
-        principal: &Principal,
-        request: &mut Request,
-        context: Context,
-    ) -> BoxedResult {
-        let call = OperationLabel::for_request(request).name();
-        let audit = self.audit_request(principal, call, request);
-        let result = self.serve_with_limits(principal, request, context).await;
-        audit.finish(code_of(&result));
-        result
-    }
-
-    async fn serve_with_limits(
+    /// Checks the caller's permissions and limits, and serves its request.
+    pub(super) async fn serve_with_limits(
         &self,
         principal: &Principal,
         request: &mut Request,

@@ -11,6 +11,7 @@
 //! that received it from the client.
 
 mod audit;
+mod entry;
 mod leases;
 mod metered;
 pub mod middleware;

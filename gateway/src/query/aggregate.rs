@@ -25,6 +25,7 @@ use tonic::Code;
 
 use super::forwarded_range;
 use crate::gateway::Gateway;
+use crate::request::budget::{PageBudget, field_bytes};
 use crate::request::context::{Context, Forwarded};
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
@@ -360,7 +361,12 @@ impl Gateway {
             at_revision: at.unwrap_or_default().0,
             ..v1::AggregateResponse::default()
         };
+        let mut budget = PageBudget::default();
         for (response, (range, piece)) in try_join_all(requests).await?.into_iter().zip(pieces) {
+            if !budget.charge(response.groups.iter().map(field_bytes).sum()) {
+                left.push(piece);
+                continue;
+            }
             if ranges.len() == 1 {
                 page.at_revision = response.at_revision;
             }

@@ -17,6 +17,7 @@ use quorate_types::{RangeId, Revision, boxed_future};
 use super::forwarded_range;
 use super::range_rows::Lookup;
 use crate::gateway::Gateway;
+use crate::request::budget::{PageBudget, field_bytes};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
@@ -209,11 +210,16 @@ impl Gateway {
         }
         drop(first_pages);
         let (mut page, mut remaining, mut refetches) = (v1::QueryResponse::default(), limit, 0);
+        let mut budget = PageBudget::default();
         while !remaining.is_exhausted()
             && refetches < REFETCHES_MAX
             && let Some(Reverse((head, source_index))) = heads.pop()
         {
             if let Some((_, row, term)) = sources[source_index].rows.pop_front() {
+                if !budget.charge(field_bytes(&row) + field_bytes(&term)) {
+                    heads.push(Reverse((head, source_index)));
+                    break;
+                }
                 remaining.subtract_row(row_bytes(&row) + super::range_rows::term_bytes(&term));
                 page.entries.push(row);
                 page.terms.push(term);

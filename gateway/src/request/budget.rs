@@ -1,5 +1,6 @@
-//! The byte budget of a response that is assembled from the results of several ranges or requests.
+//! The byte budgets of pages, and of responses that are assembled from several ranges or requests.
 
+use prost::Message;
 use quorate_proto::v1;
 use quorate_raft::machine::ByteBudget;
 use quorate_types::limits::RESPONSE_MAX_BYTES;
@@ -11,6 +12,39 @@ use crate::request::response::entry_bytes;
 
 /// Bytes that the responses to the concurrent parts of one request may reach together.
 const PARTS_IN_FLIGHT_MAX_BYTES: usize = 256 << 20;
+
+/// Maximum encoded size of a page's rows. gRPC libraries reject messages above 4 MiB by default; the rest is
+/// left for the receipt and the page token.
+pub(crate) const PAGE_MAX_BYTES: usize = (4 << 20) - (256 << 10);
+
+/// Keeps a page within [`PAGE_MAX_BYTES`]. The first row always fits, so that every page makes progress.
+#[derive(Debug, Default)]
+pub(crate) struct PageBudget {
+    bytes: usize,
+}
+
+impl PageBudget {
+    /// Counts a row of this encoded size, and returns whether it fits.
+    pub(crate) fn charge(&mut self, bytes: usize) -> bool {
+        let is_first = self.bytes == 0;
+        self.bytes += bytes;
+        is_first || self.bytes <= PAGE_MAX_BYTES
+    }
+
+    /// Removes the rows that do not fit in one page, and returns whether there were any.
+    pub(crate) fn truncate(rows: &mut Vec<impl Message>) -> bool {
+        let mut budget = PageBudget::default();
+        let excess = rows.iter().position(|row| !budget.charge(field_bytes(row)));
+        rows.truncate(excess.unwrap_or(usize::MAX));
+        excess.is_some()
+    }
+}
+
+/// The encoded size of a message as a field, with its tag and length.
+pub(crate) fn field_bytes(message: &impl Message) -> usize {
+    let bytes = message.encoded_len();
+    1 + prost::length_delimiter_len(bytes) + bytes
+}
 
 /// How many parts of a request run at once, at most `parts_max`, if each may return `part_bytes`.
 pub(crate) fn part_concurrency(parts_max: usize, part_bytes: usize) -> usize {

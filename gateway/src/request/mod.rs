@@ -8,6 +8,7 @@ pub mod context;
 pub mod deadline;
 pub(crate) mod digest;
 pub mod errors;
+pub mod fields;
 pub mod handler;
 pub mod key;
 pub(crate) mod lease;

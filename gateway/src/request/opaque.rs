@@ -32,6 +32,8 @@ pub enum Kind {
     Aggregate = 5,
     /// Like `Query`, with an encrypted position.
     EncryptedQuery = 6,
+    /// The revision at which a history resumes.
+    History = 7,
 }
 
 /// The short identity of a cluster that is put into tokens.

@@ -7,16 +7,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::v1;
 use quorate_types::limits::{
-    BATCH_OPERATIONS_MAX, MESSAGE_MAX_BYTES, SCAN_BYTES_MAX, SCAN_ROWS_MAX, TTL_MAX,
-    TXN_OPERATIONS_MAX,
+    BATCH_OPERATIONS_MAX, HISTORY_ENTRIES_MAX, MESSAGE_MAX_BYTES, SCAN_BYTES_MAX, SCAN_ROWS_MAX,
+    TTL_MAX, TXN_OPERATIONS_MAX,
 };
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{KeyspaceOptions, Reason, format_duration};
 
 use crate::request::errors::GatewayError;
 
-/// Maximum number of versions in one history response.
-pub(crate) const HISTORY_ENTRIES_MAX: usize = 1000;
 /// Maximum bytes of keys and values in one batch or transaction.
 pub(crate) const OPERATIONS_MAX_BYTES: usize = MESSAGE_MAX_BYTES - (1 << 20);
 

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_cluster::access::view::AccessView;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_cluster::version::HISTORY_PAGES_VERSION;
 use quorate_proto::etcd::mvccpb;
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::Group;
@@ -18,11 +19,14 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use crate::gateway::Gateway;
+use crate::request::budget::{PAGE_MAX_BYTES, PageBudget};
 use crate::request::consistency::{self, ReadPlan, ReadRung};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
 use crate::request::key::{KeyRef, any_keyspace, keyspace, range_of};
+use crate::request::opaque::Kind;
+use crate::request::page_token::{Fingerprint, PageToken};
 use crate::request::receipt::receipt;
 use crate::request::response::{OperationResponse, key_value};
 use crate::request::validate;
@@ -330,7 +334,21 @@ impl Gateway {
         let catalog = self.node().catalog();
         let keyspace = any_keyspace(&catalog, &request.keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;
-        let limit = validate::history_limit(request.limit)?;
+        let (page_token, cluster) = (&request.page_token, self.cluster());
+        let fingerprint = Fingerprint::new(keyspace.id).bytes(&request.key).finish();
+        let has_pages =
+            !page_token.is_empty() || catalog.cluster_version() >= HISTORY_PAGES_VERSION;
+        let page = HistoryPage {
+            through: if page_token.is_empty() {
+                u64::MAX
+            } else {
+                PageToken::decode(Kind::History, cluster, fingerprint, page_token)?
+                    .at
+                    .0
+            },
+            limit: validate::history_limit(request.limit)?,
+            may_end_early: has_pages && request.limit == 0,
+        };
         let consistency = request.consistency.as_ref();
         if consistency::is_eventual(keyspace.options.mode, consistency) {
             return Err(GatewayError::NotImplemented {
@@ -360,20 +378,34 @@ impl Gateway {
                     deadline,
                 );
                 let (session, snapshot) = (&read.session, waiting.await?);
-                let receipt = || {
-                    self.read_receipt(session, &group, snapshot, Observed::Values, level, &context)
-                };
                 let catalog = self.node().catalog();
                 let to_entry =
                     |entry| history_entry(user_key, keyspace.options.api, catalog.access(), entry);
-                history_response(read, &group, limit, to_entry, receipt)
-                    .map_err(AttemptError::Rejected)
+                let (entries, next) = page
+                    .read(&group, &read.key, to_entry)
+                    .map_err(AttemptError::Rejected)?;
+                let token = next.filter(|_| has_pages).map(|at| PageToken {
+                    fingerprint,
+                    at,
+                    bucket: 0,
+                    key: Bytes::new(),
+                });
+                let receipt =
+                    self.read_receipt(session, &group, snapshot, Observed::Values, level, &context);
+                Ok(v1::HistoryResponse {
+                    entries,
+                    floor: group.table().floor(),
+                    receipt: Some(receipt),
+                    next_page_token: token
+                        .map_or_else(Bytes::new, |it| it.encode(Kind::History, cluster)),
+                })
             };
             let resend = || {
                 Request::History(v1::HistoryRequest {
                     keyspace: name.clone(),
                     key: user_key.clone(),
                     limit: request.limit,
+                    page_token: page_token.clone(),
                     consistency: read.consistency(level),
                 })
             };
@@ -389,43 +421,64 @@ impl Gateway {
     }
 }
 
-fn history_response(
-    read: &ReadParams<'_>,
-    group: &Group,
+/// The part of a key's history that a request asks for.
+#[derive(Clone, Copy)]
+struct HistoryPage {
+    /// The newest revision to return.
+    through: u64,
     limit: usize,
-    to_entry: impl Fn(HistoryEntry) -> Result<v1::history_response::Entry, GatewayError>,
-    receipt: impl FnOnce() -> v1::Receipt,
-) -> Result<v1::HistoryResponse, GatewayError> {
-    group.count_request(Some(&read.key));
-    let entries = group
-        .table()
-        .history_within(&read.key, limit, RESPONSE_MAX_BYTES);
-    let entries = entries.map_err(from_engine_error)?;
-    let mut budget = ByteBudget::new(RESPONSE_MAX_BYTES);
-    let bytes =
-        |entry: &HistoryEntry| read.key.len() + entry.value.as_ref().map_or(0, Version::bytes);
-    // The first version is returned whatever its siblings take.
-    let fitting = entries
-        .iter()
-        .take_while(|entry| budget.charge(bytes(entry)))
-        .count();
-    if budget.is_exceeded() && limit > 1 {
-        return Err(GatewayError::ResponseTooLarge {
-            advice: format!("set the limit to at most {} versions", fitting.max(1)).into(),
-            effect: Effect::None,
-            transaction: None,
-        });
+    /// Whether large versions end the page before `limit`. Otherwise they are an error.
+    may_end_early: bool,
+}
+
+impl HistoryPage {
+    /// Returns the page's versions, and the revision at which the next page starts.
+    fn read(
+        self,
+        group: &Group,
+        key: &Bytes,
+        to_entry: impl Fn(HistoryEntry) -> Result<v1::history_response::Entry, GatewayError>,
+    ) -> Result<(Vec<v1::history_response::Entry>, Option<Revision>), GatewayError> {
+        group.count_request(Some(key));
+        let bytes_max = if self.may_end_early {
+            PAGE_MAX_BYTES
+        } else {
+            RESPONSE_MAX_BYTES
+        };
+        let stored = group
+            .table()
+            .history_within(key, self.through, self.limit + 1, bytes_max);
+        let mut stored = stored.map_err(from_engine_error)?;
+        let mut budget = ByteBudget::new(bytes_max);
+        let bytes =
+            |entry: &HistoryEntry| key.len() + entry.value.as_ref().map_or(0, Version::bytes);
+        // The first version is returned whatever its siblings take.
+        let fitting = stored
+            .iter()
+            .take(self.limit)
+            .take_while(|entry| budget.charge(bytes(entry)))
+            .count()
+            .max(1);
+        if budget.is_exceeded() && self.limit > 1 && !self.may_end_early {
+            return Err(GatewayError::ResponseTooLarge {
+                advice: format!("set the limit to at most {fitting} versions").into(),
+                effect: Effect::None,
+                transaction: None,
+            });
+        }
+        let mut has_more = budget.is_exceeded() || stored.len() > fitting;
+        stored.truncate(fitting);
+        let mut entries = stored
+            .into_iter()
+            .map(to_entry)
+            .collect::<Result<Vec<_>, _>>()?;
+        has_more |= self.may_end_early && PageBudget::truncate(&mut entries);
+        let last = entries.last().and_then(|entry| entry.version.as_ref());
+        let next = last
+            .filter(|_| has_more)
+            .map(|last| Revision(last.revision.saturating_sub(1)));
+        Ok((entries, next))
     }
-    let entries = entries
-        .into_iter()
-        .map(to_entry)
-        .collect::<Result<_, _>>()?;
-    let floor = group.table().floor();
-    Ok(v1::HistoryResponse {
-        entries,
-        floor,
-        receipt: Some(receipt()),
-    })
 }
 
 fn history_entry(

@@ -24,6 +24,7 @@ use quorate_types::{
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
+use crate::request::budget::PageBudget;
 use crate::request::consistency::ReadPlan;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -235,7 +236,7 @@ impl Gateway {
             }
             chosen => chosen,
         };
-        let page_rows = match scan.keyspace.options.partitioning {
+        let mut page_rows = match scan.keyspace.options.partitioning {
             Partitioning::Hash(_) if ranges.len() > 1 => {
                 self.gather_merged(scan, &ranges, bounds, at, limit).await?
             }
@@ -244,7 +245,9 @@ impl Gateway {
                     .await?
             }
         };
-        if page_rows.has_more && !scan.keeps_history() && !stale {
+        if scan.keeps_history() || stale {
+            page_rows.has_more |= PageBudget::truncate(&mut page_rows.entries);
+        } else if page_rows.has_more {
             return Err(no_history(scan));
         }
         Ok(page_rows)

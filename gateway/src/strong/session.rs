@@ -23,6 +23,7 @@ use crate::gateway::Gateway;
 use crate::request::consistency;
 use crate::request::errors::GatewayError;
 use crate::request::errors::text::truncate_message;
+use crate::request::fields::SESSION_BEGIN;
 use crate::request::key::{KeyRef, identity_of};
 use crate::request::receipt::Timing;
 use crate::request::session_lineage::{self, UnprovenEntries};
@@ -33,8 +34,6 @@ use crate::request::session_token::{
 use crate::routing::leader::AttemptError;
 use crate::strong::read_point::{CATCH_UP_TIMEOUT, ReadRequirement, ReadSnapshot};
 
-/// The token that starts a new session.
-const SESSION_BEGIN: &[u8] = &[0];
 /// Polling interval while waiting for a replica's log.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -126,6 +125,7 @@ impl Session {
             rungs,
             session_token: self.sealed.clone(),
             best_available: self.best_available,
+            no_session: false,
         }
     }
 

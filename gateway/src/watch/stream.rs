@@ -21,6 +21,7 @@ use crate::access::Principal;
 use crate::gateway::Gateway;
 use crate::request::context::address_of;
 use crate::request::errors::GatewayError;
+use crate::request::fields::default_keyspace;
 use crate::request::key::keyspace;
 use crate::state::watch::limits::WatchPermit;
 
@@ -71,8 +72,9 @@ impl Watch for WatchService {
 
     async fn watch(
         &self,
-        request: tonic::Request<v1::WatchRequest>,
+        mut request: tonic::Request<v1::WatchRequest>,
     ) -> Result<Response<WatchMessages>, Status> {
+        default_keyspace(&mut request.get_mut().keyspace);
         let principal = Principal::from_extensions(request.extensions());
         self.gateway.authorize(&principal, request.get_ref())?;
         let connection = address_of(request.extensions());

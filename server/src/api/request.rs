@@ -113,9 +113,14 @@ impl ApiRequest {
     }
 
     pub(super) fn keyspace(&self) -> Result<String, ApiError> {
-        Ok(self
-            .parameter("keyspace")?
-            .unwrap_or_else(|| "default".to_owned()))
+        match self.parameter::<String>("keyspace")? {
+            // Unlike in gRPC, empty differs from absent. It usually comes from an unset shell variable.
+            Some(name) if name.is_empty() => Err(ApiError::invalid(
+                "keyspace",
+                "is empty; name a keyspace, or omit the parameter",
+            )),
+            name => Ok(name.unwrap_or_else(|| "default".to_owned())),
+        }
     }
 
     /// The requested level and session.
@@ -124,7 +129,7 @@ impl ApiRequest {
         let rungs = ladder.as_ref().map(ladder_to_wire).unwrap_or_default();
         let needs_session = rungs.iter().any(|rung| rung.level() == v1::Level::Session);
         let session_token = match self.header(SESSION_HEADER)? {
-            Some("new") => Bytes::from_static(&[0]),
+            Some("new" | "") => Bytes::from_static(&[0]),
             None if needs_session => {
                 let problem =
                     "level session needs this header, from the previous response or set to `new`";
@@ -134,6 +139,7 @@ impl ApiRequest {
         };
         Ok(v1::Consistency {
             rungs,
+            no_session: session_token.is_empty(),
             session_token,
             ..v1::Consistency::default()
         })

@@ -115,6 +115,7 @@ impl ConsoleRequest {
             key: self.query.bytes("key"),
             limit: VERSIONS_MAX,
             consistency: Some(self.consistency(true)?),
+            ..v1::HistoryRequest::default()
         });
         let history: v1::HistoryResponse =
             served(&self.gateway, &self.principal, request, self.context).await?;

@@ -433,17 +433,18 @@ impl RangeTable {
     /// # Errors
     /// As [`RangeTable::get`].
     pub fn history(&self, key: &[u8], limit: usize) -> Result<Vec<HistoryEntry>, EngineError> {
-        self.history_within(key, limit, usize::MAX)
+        self.history_within(key, u64::MAX, limit, usize::MAX)
     }
 
-    /// As [`RangeTable::history`], but may leave out older writes once the newer ones exceed `bytes_max`,
-    /// counted by [`Version::bytes`]. A result within `bytes_max` is complete.
+    /// As [`RangeTable::history`], for the writes up to revision `through`. May leave out older writes once the
+    /// newer ones exceed `bytes_max`, counted by [`Version::bytes`]. A result within `bytes_max` is complete.
     ///
     /// # Errors
     /// As [`RangeTable::get`].
     pub fn history_within(
         &self,
         key: &[u8],
+        through: u64,
         limit: usize,
         bytes_max: usize,
     ) -> Result<Vec<HistoryEntry>, EngineError> {
@@ -470,10 +471,12 @@ impl RangeTable {
         let repeated = if view.has_spill { &entries[..] } else { &[] };
         let repeated_from = repeated.last().map(|oldest| oldest.revision);
         // The memtables' entries do not count, because deletes of missing keys are filtered out below.
-        let (wanted, mut stored) = (limit.saturating_add(repeated.len()), Vec::new());
+        // Neither do the current version and one delete, which may be after `through`.
+        let (wanted, mut stored) = (limit.saturating_add(repeated.len() + 2), Vec::new());
         self.engine.fail_on_fatal(view.key_history(
             (&lineage, key),
             floor,
+            through,
             wanted,
             bytes_max,
             &mut stored,
@@ -481,6 +484,7 @@ impl RangeTable {
         stored.retain(|entry| repeated_from.is_none_or(|first| entry.revision < first));
         entries.extend(stored);
         let mut readable = readable_history(entries, floor);
+        readable.retain(|entry| entry.revision <= through);
         readable.truncate(limit);
         Ok(readable)
     }

@@ -170,11 +170,12 @@ impl FileView {
     }
 
     /// Appends the stored history of `key`, newest first: its current version, then the versions
-    /// superseded above `floor` and the deletes between them.
+    /// superseded above `floor` and the deletes between them. Skips superseded versions after `through`.
     pub(super) fn key_history(
         &self,
         (lineage, key): (&Lineage, &[u8]),
         floor: u64,
+        through: u64,
         limit: usize,
         bytes_max: usize,
         out: &mut Vec<HistoryEntry>,
@@ -193,7 +194,7 @@ impl FileView {
             && out.len() < limit
         {
             let mut reader = RunReader::new(&self.history, run);
-            let mut next = Some(0);
+            let mut next = Some(!through);
             while let Some(complement) = next
                 && let Some((found, stored)) = reader.first_from(key, complement)?
                 && found == key

@@ -185,9 +185,10 @@ fn an_oversized_history_reports_the_limit_that_fits() {
                 key: "a".into(),
                 limit,
                 consistency: None,
+                ..v1::HistoryRequest::default()
             })
         };
-        let error = too_large(&world, 0, history(0), Effect::None).await;
+        let error = too_large(&world, 0, history(1000), Effect::None).await;
         assert!(
             error
                 .message

@@ -164,6 +164,7 @@ impl RequestKind {
                 key,
                 limit: 0,
                 consistency,
+                ..v1::HistoryRequest::default()
             }),
             RequestKind::BatchOfGets => batch(a_get()),
             RequestKind::BatchOfPuts => batch(a_put()),

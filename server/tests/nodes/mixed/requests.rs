@@ -382,6 +382,7 @@ impl TestCluster {
             key: Bytes::copy_from_slice(key.as_bytes()),
             limit: 0,
             consistency: Level::Linearizable.to_proto(),
+            ..v1::HistoryRequest::default()
         });
         let outcome = self.request(at, Duration::from_secs(5), request).await;
         outcome.map(|response| match response {
