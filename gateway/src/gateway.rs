@@ -26,6 +26,7 @@ use crate::state::jwt::JwtVerifier;
 use crate::state::limits::Accounts;
 use crate::state::passwords::Passwords;
 use crate::state::recent_latencies::RecentLatencies;
+use crate::state::slow_requests::SlowRequests;
 use crate::state::snapshot_queues::SnapshotQueues;
 use crate::state::watch::limits::Watches;
 
@@ -57,6 +58,7 @@ struct Shared {
     admission: Admission,
     meters: Meters,
     latencies: RecentLatencies,
+    slow_requests: SlowRequests,
     watches: Watches,
     schemas: Schemas,
     keyring: Keyring,
@@ -91,6 +93,7 @@ impl Gateway {
         let shared = Shared {
             eventual,
             keyring: Keyring::new(node.clone()),
+            slow_requests: SlowRequests::new(node.clone(), options.limits.slow_request_threshold),
             cluster: ClusterTag::from_id(node.cluster().as_bytes()),
             node,
             request_ids: RequestIds::new(options.client),
@@ -226,6 +229,10 @@ impl Gateway {
 
     pub(crate) fn latencies(&self) -> &RecentLatencies {
         &self.shared.latencies
+    }
+
+    pub(crate) fn slow_requests(&self) -> &SlowRequests {
+        &self.shared.slow_requests
     }
 
     /// The open watches and their limits.

@@ -147,6 +147,8 @@ pub struct ServerOptions {
     pub rebuild_after: Duration,
     /// Maximum total size of in-flight requests.
     pub in_flight_max_bytes: u64,
+    /// Requests that take longer are logged; zero: none are.
+    pub slow_request_threshold: Duration,
     /// Selects the requests to record in the audit log.
     pub audit: AuditPolicy,
     /// The issuer whose JWTs are accepted, if any.
@@ -559,6 +561,7 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
     let raft = RaftNode::start(raft_options(options), seams, log, engine).await?;
     let limits = Limits {
         request_bytes_max: usize::try_from(options.in_flight_max_bytes).unwrap_or(usize::MAX),
+        slow_request_threshold: options.slow_request_threshold,
         ..Limits::default()
     };
     let client = ClientId(randomness.next());

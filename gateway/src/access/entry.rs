@@ -31,7 +31,14 @@ impl Gateway {
         });
         let call = OperationLabel::for_request(request).name();
         let audit = self.audit_request(principal, call, request);
-        let mut result = self.serve_with_limits(principal, request, context).await;
+        let traceparent = principal.traceparent.as_deref();
+        let timed = self
+            .slow_requests()
+            .time(request, context.arrived, traceparent);
+        let mut result = self
+            .serve_with_limits(principal, timed.request, context)
+            .await;
+        timed.finish(&mut result);
         audit.finish(code_of(&result));
         if let Ok(response) = &mut result
             && let Some(receipt) = receipt_in(response)

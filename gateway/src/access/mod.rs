@@ -25,7 +25,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::http::header::AUTHORIZATION;
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use quorate_cluster::access::secret;
 use quorate_cluster::access::view::{AccessError, AccessView, Claim, Requirement, User};
 use quorate_tls::{Caller, Certificate};
@@ -44,6 +44,7 @@ use crate::state::jwt::{self, JwtKeys, JwtOptions};
 const BEARER: &str = "bearer ";
 /// The header in which etcd clients send their token.
 const ETCD_TOKEN: &str = "token";
+static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// The permissions that a message needs, as far as they follow from the message alone.
 pub trait RequiresPermissions {
@@ -65,6 +66,8 @@ pub struct Principal {
     stream_permissions: Option<StreamPermissions>,
     /// The caller's address, if it is remote.
     address: Option<SocketAddr>,
+    /// The call's W3C Trace Context header, for the log of slow requests.
+    traceparent: Option<Arc<HeaderValue>>,
     /// Details for the audit log. `None` if the call has no audit line of its own.
     audit_details: Option<Arc<Mutex<audit::AuditDetails>>>,
 }
@@ -87,6 +90,7 @@ impl Principal {
         lacks_client_cert: false,
         stream_permissions: None,
         address: None,
+        traceparent: None,
         audit_details: None,
     };
     const ANONYMOUS: Principal = Principal {
@@ -138,6 +142,7 @@ impl Principal {
             credential,
             lacks_client_cert: caller.is_some_and(lacks_client_cert),
             address: caller.and_then(|caller| caller.address),
+            traceparent: headers.get(&TRACEPARENT).cloned().map(Arc::new),
             ..Principal::ANONYMOUS
         }
     }

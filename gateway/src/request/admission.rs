@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use quorate_types::Effect;
 
@@ -33,6 +34,8 @@ pub struct Limits {
     pub response_bytes_max: usize,
     /// Maximum number of events in one watch message.
     pub watch_events_max: usize,
+    /// Requests that take longer are logged; zero: none are.
+    pub slow_request_threshold: Duration,
 }
 
 impl Default for Limits {
@@ -42,6 +45,7 @@ impl Default for Limits {
             request_bytes_max: REQUEST_BYTES_MAX_DEFAULT,
             response_bytes_max: RESPONSE_BYTES_MAX_DEFAULT,
             watch_events_max: WATCH_EVENTS_MAX_DEFAULT,
+            slow_request_threshold: Duration::ZERO,
         }
     }
 }

@@ -6,5 +6,6 @@ pub(crate) mod jwt;
 pub(crate) mod limits;
 pub(crate) mod passwords;
 pub(crate) mod recent_latencies;
+pub(crate) mod slow_requests;
 pub(crate) mod snapshot_queues;
 pub mod watch;

@@ -59,6 +59,8 @@ pub(super) struct ServerFile {
     #[serde(default, deserialize_with = "duration")]
     pub(super) rebuild_after: Option<Duration>,
     pub(super) in_flight_max_bytes: Option<u64>,
+    #[serde(default, deserialize_with = "duration")]
+    pub(super) slow_request_threshold: Option<Duration>,
     #[serde(default, deserialize_with = "audit")]
     pub(super) audit: Option<AuditPolicy>,
     pub(super) secret_keys: Option<PathBuf>,

@@ -35,6 +35,7 @@ const LISTEN_DEFAULT: &str = "127.0.0.1:7450";
 const ELECTION_DEFAULT_MS: u64 = 300;
 const ENGINE_MEMORY_DEFAULT_BYTES: u64 = 128 << 20;
 const IN_FLIGHT_DEFAULT_BYTES: u64 = 64 << 20;
+const SLOW_REQUEST_THRESHOLD_DEFAULT: Duration = Duration::from_secs(1);
 
 /// Shown by `quorate server --help`.
 pub const EXAMPLE: &str = "Example:
@@ -171,6 +172,9 @@ pub struct ServerArgs {
     /// Maximum total size of in-flight requests; above it, clients are told to retry [default: 64 MiB]
     #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     pub in_flight_max_bytes: Option<u64>,
+    /// Log requests that take longer than this, with their level, route and timings; 0 disables it [default: 1s]
+    #[arg(long, value_name = "DURATION", env = "QUORATE_SLOW_REQUEST_THRESHOLD", value_parser = parse_duration)]
+    pub slow_request_threshold: Option<Duration>,
     /// Operations to record in the audit log in DIR/audit: off, admin, writes or all. Can be set per keyspace
     /// or prefix, for example `admin,orders=writes,orders/pay/=all` [default: off]
     #[arg(long, value_name = "LEVEL[,KEYSPACE[/PREFIX]=LEVEL…]")]
@@ -398,6 +402,10 @@ impl ServerArgs {
                 .in_flight_max_bytes
                 .or(file.in_flight_max_bytes)
                 .unwrap_or(IN_FLIGHT_DEFAULT_BYTES),
+            slow_request_threshold: self
+                .slow_request_threshold
+                .or(file.slow_request_threshold)
+                .unwrap_or(SLOW_REQUEST_THRESHOLD_DEFAULT),
             audit: self.audit.or(file.audit).unwrap_or_default(),
             secret_keys: self.secret_keys.or(file.secret_keys),
             jwt: jwt_source(
