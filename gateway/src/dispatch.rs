@@ -202,7 +202,10 @@ impl Gateway {
             Request::Txn(body) => pack(self.txn(body.clone(), context).await),
             Request::History(body) => pack(self.history(body.clone(), context).await),
             Request::Outcome(body) => pack(self.outcome(body.clone(), context).await),
-            Request::Update(body) => pack(self.update(body.clone(), context).await),
+            Request::Update(body) => {
+                validate::map_deletes(body.change.as_ref())?;
+                pack(self.update(body.clone(), context).await)
+            }
             Request::AwaitConverged(body) => {
                 pack(self.await_converged(body.clone(), context).await)
             }

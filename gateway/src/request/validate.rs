@@ -176,6 +176,21 @@ pub(crate) fn history_limit(limit: u32) -> Result<usize, GatewayError> {
     }
 }
 
+/// Rejects `delete: false`, which would delete the field. The protobuf decoder bounds the depth.
+pub(crate) fn map_deletes(change: Option<&v1::Change>) -> Result<(), GatewayError> {
+    match change.and_then(|change| change.change.as_ref()) {
+        Some(v1::change::Change::Delete(false)) => Err(GatewayError::field(
+            "change.delete",
+            "must be true; to keep a field, omit it",
+        )),
+        Some(v1::change::Change::Fields(map)) => map
+            .fields
+            .iter()
+            .try_for_each(|field| map_deletes(field.change.as_ref())),
+        Some(_) | None => Ok(()),
+    }
+}
+
 /// Validates the operations of a batch.
 pub fn batch(operations: &[v1::Operation], options: &KeyspaceOptions) -> Result<(), GatewayError> {
     count("operations", operations.len(), BATCH_OPERATIONS_MAX)?;
