@@ -79,7 +79,10 @@ pub struct Admin {
 /// Whether a request may be retried after its response was lost.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RetryPolicy {
+    /// The request changes nothing.
     Always,
+    /// A change that is safe to repeat.
+    IdempotentChange,
     IfNotApplied,
 }
 
@@ -294,9 +297,11 @@ impl Admin {
     ) -> Result<v1::Keyspace, ClientError> {
         // Setting options is idempotent.
         let response = self
-            .call(RetryPolicy::Always, request, async |mut admin, request| {
-                admin.alter_keyspace(request).await
-            })
+            .call(
+                RetryPolicy::IdempotentChange,
+                request,
+                async |mut admin, request| admin.alter_keyspace(request).await,
+            )
             .await?;
         response
             .keyspace
@@ -501,9 +506,11 @@ impl Admin {
         to: u64,
     ) -> Result<v1::MoveRangeResponse, ClientError> {
         let request = v1::MoveRangeRequest { range, from, to };
-        self.call(RetryPolicy::Always, request, async |mut admin, request| {
-            admin.move_range(request).await
-        })
+        self.call(
+            RetryPolicy::IdempotentChange,
+            request,
+            async |mut admin, request| admin.move_range(request).await,
+        )
         .await
     }
 
@@ -522,9 +529,11 @@ impl Admin {
             keyspace: keyspace.to_owned(),
             key: key.into(),
         };
-        self.call(RetryPolicy::Always, request, async |mut admin, request| {
-            admin.split_range(request).await
-        })
+        self.call(
+            RetryPolicy::IdempotentChange,
+            request,
+            async |mut admin, request| admin.split_range(request).await,
+        )
         .await
     }
 
@@ -543,9 +552,11 @@ impl Admin {
             keyspace: keyspace.to_owned(),
             key: key.into(),
         };
-        self.call(RetryPolicy::Always, request, async |mut admin, request| {
-            admin.merge_range(request).await
-        })
+        self.call(
+            RetryPolicy::IdempotentChange,
+            request,
+            async |mut admin, request| admin.merge_range(request).await,
+        )
         .await
     }
 
@@ -561,9 +572,11 @@ impl Admin {
         cancel: bool,
     ) -> Result<v1::DrainNodeResponse, ClientError> {
         let request = v1::DrainNodeRequest { node, cancel };
-        self.call(RetryPolicy::Always, request, async |mut admin, request| {
-            admin.drain_node(request).await
-        })
+        self.call(
+            RetryPolicy::IdempotentChange,
+            request,
+            async |mut admin, request| admin.drain_node(request).await,
+        )
         .await
     }
 
@@ -576,9 +589,11 @@ impl Admin {
     /// the rebuild is in progress: repeat the call.
     pub async fn remove_node(&self, node: u64, force: bool) -> Result<(), ClientError> {
         let request = v1::RemoveNodeRequest { node, force };
-        let response = self.call(RetryPolicy::Always, request, async |mut admin, request| {
-            admin.remove_node(request).await
-        });
+        let response = self.call(
+            RetryPolicy::IdempotentChange,
+            request,
+            async |mut admin, request| admin.remove_node(request).await,
+        );
         response.await.map(drop)
     }
 
@@ -590,9 +605,11 @@ impl Admin {
     /// See [`ClientError`]; `FIELD_INVALID` names the nodes that do not respond.
     pub async fn finish_upgrade(&self) -> Result<u32, ClientError> {
         let request = v1::FinishUpgradeRequest {};
-        let response = self.call(RetryPolicy::Always, request, async |mut admin, request| {
-            admin.finish_upgrade(request).await
-        });
+        let response = self.call(
+            RetryPolicy::IdempotentChange,
+            request,
+            async |mut admin, request| admin.finish_upgrade(request).await,
+        );
         Ok(response.await?.cluster_version)
     }
 
@@ -664,7 +681,7 @@ impl Admin {
             visited.add(index);
             let liveness = Liveness::new(shared, index, visited, remaining);
             let checked = match policy {
-                RetryPolicy::Always => Ok(()),
+                RetryPolicy::Always | RetryPolicy::IdempotentChange => Ok(()),
                 RetryPolicy::IfNotApplied => liveness.check(remaining).await,
             };
             let remaining = shared.timeout.saturating_sub(started.elapsed());
@@ -673,9 +690,18 @@ impl Admin {
             let sent = with_timeout(remaining, send(service(shared.endpoints.get(index)), call));
             let result = match (checked, policy) {
                 (Err(failure), _) => Err(failure),
-                (Ok(()), RetryPolicy::Always) => liveness.monitor(sent).await,
+                (Ok(()), RetryPolicy::Always | RetryPolicy::IdempotentChange) => {
+                    liveness.monitor(sent).await
+                }
                 (Ok(()), RetryPolicy::IfNotApplied) => sent.await,
             };
+            if policy != RetryPolicy::Always
+                && !result
+                    .as_ref()
+                    .is_err_and(|failure| failure.effect() == Effect::None)
+            {
+                self.client.notify_change();
+            }
             let failure = match result {
                 Ok(response) => {
                     shared.endpoints.mark_healthy(index);
@@ -694,7 +720,7 @@ impl Admin {
                 }
                 next => next,
             };
-            let is_safe = policy == RetryPolicy::Always || failure.effect() == Effect::None;
+            let is_safe = policy != RetryPolicy::IfNotApplied || failure.effect() == Effect::None;
             let remaining = shared.timeout.saturating_sub(started.elapsed());
             match next {
                 RetryDecision::Retry {

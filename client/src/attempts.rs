@@ -254,6 +254,9 @@ impl PendingRequest<'_> {
             Some(mut response) => {
                 if self.retry_state.maybe_applied {
                     batch_retry::mark_effects_unknown(&self.request, &mut response);
+                    if self.request.is_write() {
+                        self.client.notify_change();
+                    }
                 }
                 Ok(response)
             }
@@ -385,6 +388,9 @@ impl PendingRequest<'_> {
     /// Builds the caller's error, with the combined effect of all attempts.
     fn fail(&mut self, problem: Option<&str>) -> ClientError {
         let mut fate = self.fate();
+        if fate.effect != Effect::None && !matches!(self.request, Request::LeaseKeepAlive(_)) {
+            self.client.notify_change();
+        }
         match (self.best_failure.take(), problem) {
             (Some(Failure::Refused(mut error)), None) => {
                 fate.handle = error.fate.handle.or(fate.handle);

@@ -55,9 +55,11 @@ impl Admin {
                 ..v1::Index::default()
             }),
         };
-        let response = self.call(RetryPolicy::Always, request, async |mut admin, request| {
-            admin.create_index(request).await
-        });
+        let response = self.call(
+            RetryPolicy::IdempotentChange,
+            request,
+            async |mut admin, request| admin.create_index(request).await,
+        );
         let index = response.await?.index;
         index.ok_or_else(|| ClientError::malformed("an index"))
     }

@@ -1,10 +1,12 @@
-//! A hook through which tests check receipts and lose responses. Not part of the stable API.
+//! A hook through which tests check receipts and lose responses, and the command line learns of its own
+//! writes. Not part of the stable API.
 
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::v1;
+use quorate_types::Effect;
 use tokio::time::Instant;
 
 use crate::client::Client;
@@ -31,6 +33,9 @@ pub struct Exchange<'a> {
 pub trait Observer: Debug + Send + Sync {
     /// Inspects one exchange. Must not block.
     fn observe(&self, exchange: &Exchange<'_>);
+
+    /// Called when a request, including an administrative one, has changed the cluster or may have.
+    fn on_change(&self) {}
 
     /// Called after each attempt. Returning a time drops the response: the attempt then fails after that
     /// time, as if its connection had broken.
@@ -61,8 +66,17 @@ impl Client {
         })
     }
 
+    pub(crate) fn notify_change(&self) {
+        if let Some(observer) = &self.observer {
+            observer.on_change();
+        }
+    }
+
     pub(crate) fn notify_observer(&self, request: &Request, response: &Response, started: Instant) {
         if let Some(observer) = &self.observer {
+            if has_changed(request, response) {
+                observer.on_change();
+            }
             observer.observe(&Exchange {
                 request,
                 rungs: request::rungs(request),
@@ -71,5 +85,30 @@ impl Client {
                 started,
             });
         }
+    }
+}
+
+/// Whether a request that got this response has changed data, or may have.
+fn has_changed(request: &Request, response: &Response) -> bool {
+    let is_write =
+        |it: &v1::Operation| !matches!(it.operation, Some(v1::operation::Operation::Get(_)));
+    match (request, response) {
+        (_, Response::CompareAndSet(done)) => done.succeeded,
+        (_, Response::Delete(done)) => done.deleted > 0 || !done.dot.is_empty(),
+        (Request::Txn(txn), Response::Txn(done)) if done.succeeded => txn.then.iter().any(is_write),
+        (Request::Txn(txn), _) => txn.otherwise.iter().any(is_write),
+        (Request::Batch(batch), Response::Batch(done)) => batch
+            .operations
+            .iter()
+            .zip(&done.results)
+            .any(|(operation, result)| {
+                is_write(operation)
+                    && result
+                        .error
+                        .as_ref()
+                        .is_none_or(|error| error.effect != Effect::None.as_str())
+            }),
+        (Request::LeaseKeepAlive(_), _) => false,
+        _ => request.is_write(),
     }
 }

@@ -144,7 +144,7 @@ impl Admin {
     ) -> Result<(), ClientError> {
         loop {
             let page = self.call(
-                RetryPolicy::Always,
+                RetryPolicy::IdempotentChange,
                 request.clone(),
                 async |mut admin, request| admin.rewrite_secrets(request).await,
             );

@@ -75,6 +75,9 @@ pub enum CliError {
     /// The failure has already been reported; only the exit code remains.
     #[error("some items failed")]
     Reported(Exit),
+    /// A step failed after the command had changed the cluster.
+    #[error(transparent)]
+    AfterChange(Box<CliError>),
 }
 
 impl CliError {
@@ -105,6 +108,7 @@ impl CliError {
     pub fn exit(&self) -> Exit {
         match self {
             Self::Refused { exit, .. } | Self::Reported(exit) => *exit,
+            Self::AfterChange(_) => Exit::Unknown,
             Self::File { source, .. } if source.kind() == io::ErrorKind::NotFound => Exit::NotFound,
             Self::Certs(error) => certs_error_exit(error),
             Self::Server(ServerError::Certificates(error)) => certs_error_exit(error),
@@ -130,6 +134,7 @@ impl CliError {
             }
             Self::Client(error) => client_hint(error),
             Self::Dev(error) => error.hint(),
+            Self::AfterChange(error) => error.hint(),
             Self::Transfer(error) => error.hint(),
             Self::Backup(error) => error.hint(),
             Self::Server(ServerError::Exposed { .. }) => Some(EXPOSED_HINT.to_owned()),
@@ -149,6 +154,9 @@ impl CliError {
         let mut text = format!("error: {}\n", chain(self));
         if let Self::Client(error) = self {
             text.push_str(&describe_effect(error));
+        }
+        if let Self::AfterChange(_) = self {
+            text.push_str("effect: the command may have changed data before this error\n");
         }
         if let Some(hint) = self.hint() {
             text.push_str(&format!("hint: {hint}\n"));

@@ -29,7 +29,7 @@ pub enum Exit {
     Condition,
     /// Temporarily unavailable; the command had no effect.
     Unavailable,
-    /// The outcome is unknown.
+    /// The outcome is unknown, or the command failed after it had changed data.
     Unknown,
     /// A checksum failed, and no good copy was found.
     DataLoss,

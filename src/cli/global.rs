@@ -13,6 +13,7 @@ use quorate_tls::{CertificateOwner, Credentials};
 use quorate_types::limits::TIMEOUT_MAX_SECONDS;
 use quorate_types::{parse_duration, validate_keyspace_name};
 
+use super::changes::ChangeTracker;
 use super::error::CliError;
 use super::input::read_file;
 use super::output::{Format, Output};
@@ -46,6 +47,9 @@ pub(super) struct GlobalArgs {
     /// The login session of the saved context.
     #[arg(skip)]
     session: Option<AccessToken>,
+    /// Records the changes that the command's client makes.
+    #[arg(skip)]
+    pub(super) changes: Arc<ChangeTracker>,
     /// Certificate directory; enables TLS for connections to and between nodes
     #[arg(long, global = true, env = "QUORATE_CERTS_DIR", value_name = "DIR")]
     certs_dir: Option<PathBuf>,
@@ -278,7 +282,10 @@ impl GlobalArgs {
 
     /// Creates a client and an output. The client connects on its first request.
     pub(super) fn session(&self) -> Result<Session, CliError> {
-        let mut client = self.connection()?.client()?;
+        let mut client = self
+            .connection()?
+            .client()?
+            .with_observer(self.changes.clone());
         // A pipe cannot be read again.
         if let Some(path) = self
             .access_token_file

@@ -5,6 +5,7 @@
 //! the process's exit code.
 
 mod access;
+mod changes;
 mod cluster;
 mod completions;
 mod config;
@@ -59,7 +60,8 @@ use verify::{bench, jepsen, simulate};
   quorate get greeting
 
 Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 condition not met, 5 unavailable,
-6 outcome unknown, 7 data loss. Of the errors, only 6 may have had an effect."
+6 outcome unknown or partial, 7 data loss. Of the errors, only 6 may have had an effect, and 4 where a
+command's help describes one, such as the `else` branch of `txn`."
 )]
 pub struct Cli {
     #[command(flatten)]
@@ -243,7 +245,25 @@ fn run(cli: Cli) -> Result<(), CliError> {
         .0
         .as_ref()
         .expect("the runtime is only taken on drop");
-    entered.block_on(dispatch(cli))
+    if writes_only_own_state(&cli.command) {
+        return entered.block_on(dispatch(cli));
+    }
+    let changes = cli.global.changes.clone();
+    entered
+        .block_on(dispatch(cli))
+        .map_err(|error| changes.qualify(error))
+}
+
+/// Whether a command writes only its own locks, reports or position, which do not count as an effect.
+fn writes_only_own_state(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Lock(_)
+            | Command::Elect(_)
+            | Command::Exec(_)
+            | Command::Render(_)
+            | Command::Feed(_)
+    )
 }
 
 /// Whether a command copies stored data to files, which must then be private to their owner. The umask covers
