@@ -69,6 +69,9 @@ pub(in crate::cli) struct ImportArgs {
     /// Decimal separator of a table's numbers, which may then group thousands
     #[arg(long, value_name = "CHAR", value_parser = [".", ","], conflicts_with = "from_etcd")]
     decimal_separator: Option<String>,
+    /// Whether quotes enclose the cells of a table (on) or are text (off) [default: on, unless that is ambiguous]
+    #[arg(long, value_name = "MODE", value_parser = ["on", "off"], conflicts_with = "from_etcd")]
+    quoting: Option<String>,
     /// Follow symbolic links instead of skipping them
     #[arg(long)]
     follow_links: bool,
@@ -155,6 +158,7 @@ pub(in crate::cli) async fn import(args: ImportArgs, session: Session) -> Result
         records: RecordOptions {
             key_field: args.key_field,
             text_fields: args.text_field,
+            quoting: args.quoting.map(|mode| mode == "on"),
             decimal_separator: args.decimal_separator.and_then(|it| it.chars().next()),
         },
     };

@@ -24,6 +24,8 @@ enum State {
 pub(super) struct Rows<R> {
     bytes: Bytes<R>,
     delimiter: u8,
+    /// Whether a quote at the start of a cell encloses it. Otherwise quotes are text.
+    has_quoting: bool,
     previous: u8,
     lines_read: u64,
     /// The line on which the last row started, counted from 1.
@@ -31,10 +33,11 @@ pub(super) struct Rows<R> {
 }
 
 impl<R: BufRead> Rows<R> {
-    pub fn new(reader: R, delimiter: u8) -> Self {
+    pub fn new(reader: R, delimiter: u8, has_quoting: bool) -> Self {
         Self {
             bytes: reader.bytes(),
             delimiter,
+            has_quoting,
             previous: 0,
             lines_read: 0,
             line: 0,
@@ -61,7 +64,9 @@ impl<R: BufRead> Rows<R> {
         for size_bytes in 0..VALUE_MAX_BYTES_CAP {
             let byte = match self.bytes.next() {
                 Some(byte) => byte.map_err(read_error)?,
-                None if state == State::Quoted => return fail("a quote is not closed"),
+                None if state == State::Quoted => {
+                    return fail("a quote is not closed; if quotes are text, pass --quoting off");
+                }
                 None if size_bytes == 0 => return Ok(None),
                 None => b'\n',
             };
@@ -84,14 +89,18 @@ impl<R: BufRead> Rows<R> {
                     cell.clear();
                     state = State::Start;
                 }
-                (State::Start, b'"') => (cell, state) = (Vec::new(), State::Quoted),
+                (State::Start, b'"') if self.has_quoting => {
+                    (cell, state) = (Vec::new(), State::Quoted)
+                }
                 (State::Closed, b'"') if previous == b'"' => {
                     cell.push(byte);
                     state = State::Quoted;
                 }
                 (State::Closed, b' ') => {}
                 (State::Closed, _) => {
-                    return fail("text follows a closing quote; within quotes, write \" as \"\"");
+                    return fail(
+                        "text follows a closing quote; within quotes, write \" as \"\", or pass --quoting off",
+                    );
                 }
                 (State::Start | State::Unquoted, _) => {
                     cell.push(byte);

@@ -28,6 +28,9 @@ pub struct RecordOptions {
     pub text_fields: Vec<String>,
     /// The decimal separator in a table, `.` or `,`. The other character then groups thousands.
     pub decimal_separator: Option<char>,
+    /// Whether quotes enclose the cells of a table, or are text. `None`: they enclose cells, but a cell that looks
+    /// like several rows is an error in TSV, and is reported in CSV.
+    pub quoting: Option<bool>,
 }
 
 /// One key of a file, or the reason why it cannot be read.
@@ -50,13 +53,15 @@ pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, Tran
     match extension.to_str() {
         Some("csv" | "tsv") => table::open(path, options),
         Some("jsonl" | "ndjson")
-            if options.text_fields.is_empty() && options.decimal_separator.is_none() =>
+            if options.text_fields.is_empty()
+                && options.decimal_separator.is_none()
+                && options.quoting.is_none() =>
         {
             json_lines(path, options.key_field.clone())
         }
         Some("jsonl" | "ndjson") => Err(invalid(
             path,
-            "--text-field and --decimal-separator apply only to CSV and TSV",
+            "--text-field, --quoting and --decimal-separator apply only to CSV and TSV",
         )),
         _ => Err(TransferError::NotImportable {
             path: path.to_owned(),

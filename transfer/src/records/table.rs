@@ -16,6 +16,7 @@ const HEADER_SEARCH_ROWS: usize = 50;
 /// The first row that names the key field.
 struct Header {
     delimiter: u8,
+    has_quoting: bool,
     line: u64,
     rows_before: usize,
     cells: Vec<String>,
@@ -41,10 +42,10 @@ fn position(cells: &[String], name: &str) -> Option<usize> {
 }
 
 /// Finds the header, and the delimiter that splits it into the most cells.
-fn find_header(path: &Path, key_field: &str) -> Result<Header, TransferError> {
+fn find_header(path: &Path, key_field: &str, has_quoting: bool) -> Result<Header, TransferError> {
     let (mut headers, mut widest, mut unreadable) = (Vec::new(), Vec::new(), None);
     for delimiter in DELIMITERS {
-        let mut rows = Rows::new(open_text(path)?, delimiter);
+        let mut rows = Rows::new(open_text(path)?, delimiter, has_quoting);
         for rows_before in 0..HEADER_SEARCH_ROWS {
             let cells = match rows.next_row() {
                 Ok(Some(cells)) => cells,
@@ -60,6 +61,7 @@ fn find_header(path: &Path, key_field: &str) -> Result<Header, TransferError> {
             if let Some(key) = position(&cells, key_field) {
                 headers.push(Header {
                     delimiter,
+                    has_quoting,
                     line: rows.line,
                     rows_before,
                     cells,
@@ -83,7 +85,11 @@ fn find_header(path: &Path, key_field: &str) -> Result<Header, TransferError> {
 }
 
 pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, TransferError> {
-    let header = find_header(path, options.key_field.as_deref().unwrap_or("key"))?;
+    let header = find_header(
+        path,
+        options.key_field.as_deref().unwrap_or("key"),
+        options.quoting.unwrap_or(true),
+    )?;
     let mut notices = Vec::new();
     if header.rows_before > 0 {
         notices.push(format!(
@@ -94,10 +100,14 @@ pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, Tran
     let mut table = Table::new(header, options).map_err(|problem| invalid(path, problem))?;
     let mut rows = table.body(path)?;
     let mut total_line = None;
+    let mut merged_line = table
+        .may_hide_rows(&table.header.cells)
+        .then_some(table.header.line);
     while let Some(row) = table
         .next_row(&mut rows)
         .map_err(|error| invalid(path, format!("line {}: {error}", rows.line)))?
     {
+        merged_line = merged_line.or_else(|| table.may_hide_rows(&row).then_some(rows.line));
         let key = row[table.header.key].to_lowercase();
         total_line = ["total", "totals", "grand total", "sum"]
             .contains(&&*key)
@@ -105,6 +115,21 @@ pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, Tran
         for (column, cell) in table.columns.iter_mut().zip(&row) {
             column.observe(cell, rows.line, table.notation);
         }
+    }
+    if let (Some(line), None) = (merged_line, options.quoting) {
+        let problem = format!(
+            "line {line}: a quoted cell spans lines that look like rows; pass --quoting off if quotes are text, \
+             or --quoting on if they enclose cells"
+        );
+        // CSV always has quoting, but many programs write TSV without it.
+        if table.header.delimiter == b'\t'
+            || path
+                .extension()
+                .is_some_and(|it| it.eq_ignore_ascii_case("tsv"))
+        {
+            return Err(invalid(path, problem));
+        }
+        notices.push(problem);
     }
     notices.extend(
         total_line.map(|line| {
@@ -172,9 +197,26 @@ impl Table {
         })
     }
 
+    /// Whether two stray quotes may have merged several rows into this one. The cell between them then has a line
+    /// break, and the delimiters of a whole row.
+    fn may_hide_rows(&self, row: &[String]) -> bool {
+        let delimiters = self
+            .columns
+            .iter()
+            .rposition(|it| !it.name.is_empty())
+            .unwrap_or(0);
+        let delimiter = char::from(self.header.delimiter);
+        row.iter()
+            .any(|cell| cell.contains('\n') && cell.matches(delimiter).count() >= delimiters)
+    }
+
     /// Opens the rows after the header.
     fn body(&self, path: &Path) -> Result<Rows<Text>, TransferError> {
-        let mut rows = Rows::new(open_text(path)?, self.header.delimiter);
+        let mut rows = Rows::new(
+            open_text(path)?,
+            self.header.delimiter,
+            self.header.has_quoting,
+        );
         for _ in 0..=self.header.rows_before {
             rows.next_row()
                 .map_err(|error| invalid(path, error.to_string()))?;

@@ -138,3 +138,22 @@ fn titles_totals_and_amounts_are_reported() {
         assert!(notices.contains(expected), "{notices}");
     }
 }
+
+#[test]
+fn stray_quotes_do_not_merge_rows() {
+    let quoting = |is_on| RecordOptions {
+        quoting: Some(is_on),
+        ..by_id()
+    };
+    for text in [
+        "id\ta\n1\t\"x\n2\t24\"\n",
+        "id\ta\tb\r\n1\t\"x\ty\r\n2\t24\"\tz",
+        "id\t\"a\n1\t24\"\n2\tx",
+        "id\n\"a\nb\"",
+    ] {
+        let error = read("a.tsv", text, &by_id()).unwrap_err();
+        assert!(error.contains("--quoting off"), "{text}: {error}");
+        assert_eq!(read("a.tsv", text, &quoting(false)).unwrap().len(), 2);
+        assert_eq!(read("a.tsv", text, &quoting(true)).unwrap().len(), 1);
+    }
+}
