@@ -1,6 +1,7 @@
 //! Import from a running etcd: copies its keys at one revision, then follows a watch until cutover.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -28,7 +29,10 @@ const ALL_KEYS: Bytes = Bytes::from_static(&[0]);
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum consecutive attempts to reestablish a broken watch.
 const WATCH_ATTEMPTS: u32 = 60;
-const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// How often a call tries each of several members, so that it outlasts an election.
+const MEMBER_ROUNDS: usize = 3;
 
 /// An etcd user.
 #[derive(Clone)]
@@ -46,11 +50,16 @@ impl std::fmt::Debug for Login {
     }
 }
 
-/// A member of an etcd cluster.
+/// An etcd cluster. Calls go to one member until it fails, and then to the next.
 #[derive(Clone, Debug)]
 pub struct Source {
     client: reqwest::Client,
-    origin: http::Uri,
+    /// Never empty.
+    members: Arc<[http::Uri]>,
+    /// The number of failovers so far, which selects the current member.
+    failovers: Arc<AtomicUsize>,
+    /// From the first response.
+    cluster_id: Arc<OnceLock<u64>>,
     login: Option<Login>,
     /// The token from the last authentication, which is sent with every call.
     token: Arc<Mutex<Option<http::HeaderValue>>>,
@@ -61,6 +70,18 @@ fn is_stale_token(status: &Status) -> bool {
     status.code() == Code::Unauthenticated
         || status.message().contains("revision of auth store is old")
         || is_anonymous(status)
+}
+
+/// Whether another member may serve a call that failed. Errors of the connection have several codes.
+fn is_member_failure(status: &Status) -> bool {
+    matches!(
+        status.code(),
+        Code::Unavailable
+            | Code::DeadlineExceeded
+            | Code::Cancelled
+            | Code::Unknown
+            | Code::Internal
+    )
 }
 
 /// Whether etcd rejected a call because it carried no identity.
@@ -81,6 +102,9 @@ impl tower_service::Service<http::Request<tonic::body::Body>> for Source {
         if let Some(token) = &*self.token.lock().unwrap_or_else(PoisonError::into_inner) {
             call.headers_mut().insert("token", token.clone());
         }
+        // A member that has lost its leader then ends a watch, instead of leaving it silent.
+        call.headers_mut()
+            .insert("hasleader", http::HeaderValue::from_static("true"));
         let client = self.client.clone();
         let call = call.map(|body| reqwest::Body::wrap_stream(body.into_data_stream()));
         Box::pin(async move { Ok(client.execute(call.try_into()?).await?.into()) })
@@ -88,23 +112,41 @@ impl tower_service::Service<http::Request<tonic::body::Body>> for Source {
 }
 
 impl Source {
-    /// Creates a source for `endpoint`, a `HOST:PORT` or URL. `ca_pem` holds the trusted CAs
+    /// Creates a source for `endpoints`, each a `HOST:PORT` or URL. `ca_pem` holds the trusted CAs
     /// and `identity` a client certificate with its key, both in PEM.
     ///
     /// # Errors
-    /// The endpoint or a certificate is invalid.
+    /// An endpoint or a certificate is invalid.
     pub fn new(
-        endpoint: &str,
+        endpoints: &[String],
         ca_pem: Option<&str>,
         identity: Option<&str>,
         login: Option<Login>,
     ) -> Result<Source, BackupError> {
         quorate_tls::install_crypto_provider();
-        let url = match (endpoint.contains("://"), ca_pem.or(identity)) {
-            (true, _) => endpoint.to_owned(),
-            (false, Some(_)) => format!("https://{endpoint}"),
-            (false, None) => format!("http://{endpoint}"),
-        };
+        let scheme = ca_pem.or(identity).map_or("http", |_| "https");
+        let mut members: Vec<http::Uri> = Vec::new();
+        for endpoint in endpoints
+            .iter()
+            .map(|it| it.trim())
+            .filter(|it| !it.is_empty())
+        {
+            let url = if endpoint.contains("://") {
+                endpoint.to_owned()
+            } else {
+                format!("{scheme}://{endpoint}")
+            };
+            members.push(
+                url.parse::<http::Uri>()
+                    .map_err(BackupError::external(format!("use the address {endpoint}")))?,
+            );
+        }
+        if members.is_empty() {
+            return Err(BackupError::refused(
+                "no etcd endpoint was given".to_owned(),
+                "pass HOST:PORT, or several separated by commas",
+            ));
+        }
         let client = || {
             let mut client = reqwest::Client::builder()
                 .http2_prior_knowledge()
@@ -112,7 +154,7 @@ impl Source {
                 .connect_timeout(CONNECTION_TIMEOUT)
                 .http2_keep_alive_interval(CONNECTION_TIMEOUT)
                 .http2_keep_alive_timeout(CONNECTION_TIMEOUT);
-            if ca_pem.is_some() || url.starts_with("http:") {
+            if ca_pem.is_some() || members.iter().all(|it| it.scheme_str() == Some("http")) {
                 client = client.tls_certs_only(reqwest::Certificate::from_pem_bundle(
                     ca_pem.unwrap_or_default().as_bytes(),
                 )?);
@@ -124,12 +166,31 @@ impl Source {
         };
         Ok(Source {
             client: client().map_err(BackupError::external("use the certificates for etcd"))?,
-            origin: url
-                .parse()
-                .map_err(BackupError::external(format!("use the address {endpoint}")))?,
+            members: members.into(),
+            failovers: Arc::default(),
+            cluster_id: Arc::default(),
             login,
             token: Arc::default(),
         })
+    }
+
+    fn origin(&self) -> http::Uri {
+        self.members[self.failovers.load(Ordering::Relaxed) % self.members.len()].clone()
+    }
+
+    fn fail_over(&self) {
+        self.failovers.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Rejects a response from another cluster than the first, whose revisions mean something else.
+    fn check_cluster(&self, header: Option<&etcd::ResponseHeader>) -> Result<(), BackupError> {
+        if header.is_none_or(|it| *self.cluster_id.get_or_init(|| it.cluster_id) == it.cluster_id) {
+            return Ok(());
+        }
+        Err(BackupError::refused(
+            format!("etcd at {} belongs to another cluster", self.origin()),
+            "list only the members of one cluster, then import again",
+        ))
     }
 
     /// Gets a new token, if there is a user and etcd has authentication enabled.
@@ -142,7 +203,7 @@ impl Source {
             token: Arc::default(),
             ..self.clone()
         };
-        let mut client = AuthClient::with_origin(anonymous, self.origin.clone());
+        let mut client = AuthClient::with_origin(anonymous, self.origin());
         let request = etcd::AuthenticateRequest {
             name: user,
             password,
@@ -160,19 +221,32 @@ impl Source {
         }
     }
 
-    /// Makes a call, and repeats it with a new token if etcd asks for one.
-    async fn authenticated<T, F>(&self, call: impl Fn() -> F) -> Result<T, BackupError>
+    /// Makes a call, and repeats it with a new token if etcd asks for one, or at the next member.
+    async fn with_retries<T, F>(&self, call: impl Fn() -> F) -> Result<T, BackupError>
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let mut result = call().await;
-        if self.login.is_some() && result.as_ref().is_err_and(is_stale_token) {
-            result = match self.authenticate().await {
-                Ok(()) => call().await,
-                Err(status) => Err(status),
-            };
+        let (members, mut attempts) = (self.members.len(), 0);
+        loop {
+            let mut result = call().await;
+            if self.login.is_some() && result.as_ref().is_err_and(is_stale_token) {
+                result = match self.authenticate().await {
+                    Ok(()) => call().await,
+                    Err(status) => Err(status),
+                };
+            }
+            attempts += 1;
+            if members == 1
+                || attempts == members * MEMBER_ROUNDS
+                || !result.as_ref().is_err_and(is_member_failure)
+            {
+                return result.map_err(|status| self.read_error(&status));
+            }
+            self.fail_over();
+            if attempts >= members {
+                sleep(RETRY_DELAY).await;
+            }
         }
-        result.map_err(|status| self.read_error(&status))
     }
 
     fn read_error(&self, status: &Status) -> BackupError {
@@ -180,7 +254,7 @@ impl Source {
             return BackupError::refused(
                 format!(
                     "etcd at {} denied access: {}",
-                    self.origin,
+                    self.origin(),
                     status.message()
                 ),
                 "name an etcd user that has the root role with --etcd-user and --etcd-password-file, or \
@@ -191,17 +265,19 @@ impl Source {
             .map_or(status.message().to_owned(), |source| {
                 quorate_types::chain(source)
             });
-        BackupError::external(format!("read etcd at {}", self.origin))(problem)
+        BackupError::external(format!("read etcd at {}", self.origin()))(problem)
     }
 
     async fn range(&self, request: etcd::RangeRequest) -> Result<etcd::RangeResponse, BackupError> {
         let call = || {
-            let mut client = KvClient::with_origin(self.clone(), self.origin.clone())
+            let mut client = KvClient::with_origin(self.clone(), self.origin())
                 .max_decoding_message_size(usize::MAX);
             let request = request.clone();
             async move { client.range(request).await }
         };
-        Ok(self.authenticated(call).await?.into_inner())
+        let response = self.with_retries(call).await?.into_inner();
+        self.check_cluster(response.header.as_ref())?;
+        Ok(response)
     }
 
     async fn revision(&self) -> Result<i64, BackupError> {
@@ -227,14 +303,22 @@ impl Source {
             request_union: Some(RequestUnion::CreateRequest(create)),
         }])
         .chain(stream::pending());
-        let mut client = WatchClient::with_origin(self.clone(), self.origin.clone())
+        let mut client = WatchClient::with_origin(self.clone(), self.origin())
             .max_decoding_message_size(usize::MAX);
         Ok(client.watch(requests).await?.into_inner())
     }
 
     /// Lists the leases as pairs of ID and granted TTL in seconds.
     async fn leases(&self) -> Result<Vec<(i64, i64)>, Status> {
-        let mut client = LeaseClient::with_origin(self.clone(), self.origin.clone())
+        // A member lists leases from its own state. A linearizable read makes it catch up first.
+        let barrier = etcd::RangeRequest {
+            key: ALL_KEYS,
+            ..Default::default()
+        };
+        KvClient::with_origin(self.clone(), self.origin())
+            .range(barrier)
+            .await?;
+        let mut client = LeaseClient::with_origin(self.clone(), self.origin())
             .max_decoding_message_size(usize::MAX);
         let mut leases = Vec::new();
         for etcd::LeaseStatus { id } in client
@@ -286,13 +370,17 @@ impl Changes<'_> {
                         "make etcd compact less often, then import again",
                     ));
                 }
-                Ok(response) => return Ok(response),
+                Ok(response) => {
+                    self.source.check_cluster(response.header.as_ref())?;
+                    return Ok(response);
+                }
                 Err(status) if attempts == WATCH_ATTEMPTS => {
                     return Err(self.source.read_error(&status));
                 }
                 Err(_) => (self.watch, attempts) = (None, attempts + 1),
             }
-            sleep(WATCH_RETRY_DELAY).await;
+            self.source.fail_over();
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -333,8 +421,7 @@ pub async fn import_live(
     (cutover, idle_timeout): (impl Future<Output = ()>, Duration),
     observer: &dyn Observer,
 ) -> Result<ImportSummary, BackupError> {
-    let authenticated = source.authenticate().await;
-    authenticated.map_err(|status| source.read_error(&status))?;
+    source.with_retries(|| source.authenticate()).await?;
     let revision = source.revision().await?;
     let mut loader = begin(admin, keyspace, observer).await?;
     let mut next = Some(ALL_KEYS);
@@ -377,7 +464,7 @@ pub async fn import_live(
         }
     }
     changes.catch_up(&mut loader).await?;
-    let leases = source.authenticated(|| source.leases()).await?;
+    let leases = source.with_retries(|| source.leases()).await?;
     let imported = finish(loader, changes.revision, &leases).await?;
     if let Ok(now) = source.revision().await
         && now > imported.revision

@@ -21,9 +21,10 @@ const PEM_MAX_BYTES: u64 = 1 << 20;
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct EtcdArgs {
-    /// Copy a running etcd cluster into keyspace `etcd`, and follow its changes until Ctrl-C or SIGTERM
-    #[arg(long, value_name = "ENDPOINT")]
-    from_etcd: Option<String>,
+    /// Copy a running etcd cluster into keyspace `etcd`, and follow its changes until Ctrl-C or SIGTERM. If a
+    /// member fails, the import continues with the next one
+    #[arg(long, value_name = "ENDPOINT,...", value_delimiter = ',')]
+    from_etcd: Vec<String>,
     /// Switch over automatically once etcd has had no changes for this long
     #[arg(long, value_name = "DURATION", requires = "from_etcd", value_parser = parse_duration)]
     switch_after: Option<Duration>,
@@ -59,7 +60,7 @@ impl EtcdArgs {
         let password = self.etcd_password_file.as_deref().map(password::from_file);
         let login = self.etcd_user.clone().zip(password.transpose()?);
         Ok(Source::new(
-            self.from_etcd.as_deref().unwrap_or_default(),
+            &self.from_etcd,
             ca.transpose()?.as_deref(),
             identity.transpose()?.as_deref(),
             login.map(|(user, password)| Login { user, password }),
