@@ -121,6 +121,15 @@ fn check(table: &RangeTable, model: &Model, salt: u64) {
             "{name:?} at {at}"
         );
         let limit = 1 + salt as usize % 5;
+        let older = model
+            .history(&name, usize::MAX)
+            .into_iter()
+            .filter(|entry| entry.revision <= at);
+        assert_eq!(
+            table.history_within(&name, at, limit, usize::MAX).unwrap(),
+            Vec::from_iter(older.take(limit)),
+            "{name:?} through {at}"
+        );
         assert_eq!(
             table.history(&name, limit).unwrap(),
             model.history(&name, limit),

@@ -382,6 +382,16 @@ impl Node {
         self.spawn(Command::new(BINARY));
     }
 
+    /// Like `start`, with the fallbacks for other systems than Linux.
+    pub fn start_portable(&mut self) {
+        let mut env = Command::new("env");
+        env.args([
+            &format!("{}=1", quorate_platform::PORTABLE_VARIABLE),
+            BINARY,
+        ]);
+        self.spawn(env);
+    }
+
     /// Like `start`, with these limits of open files.
     pub fn start_with_file_limits(&mut self, soft: usize, hard: usize) {
         let script = format!("ulimit -Sn {soft} && ulimit -Hn {hard} && exec \"$@\"");

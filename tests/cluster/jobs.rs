@@ -108,6 +108,31 @@ async fn child_processes_exit_with_command_and_lock() {
     restart_stops_previous_child(&cluster).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs ps"]
+async fn a_node_and_a_lock_work_with_the_portable_fallbacks() {
+    let mut cluster = start_cluster().await;
+    cluster.node(1).kill();
+    cluster.node(1).start_portable();
+    cluster.ready().await;
+    let lock = |name: &str, signals: &str, script: &str| {
+        let mut command = wrapped(&cluster, "env", &[signals]);
+        command.env(quorate_platform::PORTABLE_VARIABLE, "1");
+        command.args(["lock", name, "--keyspace", "jobs", "--", "sh", "-c", script]);
+        command.current_dir(cluster.dir()).spawn().unwrap()
+    };
+    let under_nohup = lock("nohup", "--ignore-signal=HUP", "kill -HUP $$; exit 9");
+    assert_eq!(wait_for_output(under_nohup).await.0, 9);
+    for (name, code) in [("TERM", 143), ("KILL", -1)] {
+        let before = pids(&cluster).len();
+        let child = lock(name, "--default-signal", "sleep 90 & echo $! >> pids; wait");
+        wait_for_pids(&cluster, before + 1).await;
+        signal(child.id().unwrap(), name);
+        assert_eq!(wait_for_output(child).await.0, code, "{name}");
+        wait_for_all_to_exit(&pids(&cluster)).await;
+    }
+}
+
 async fn signals_are_forwarded(cluster: &Cluster, lock: &[&str]) {
     for (name, number) in [("TERM", 15), ("INT", 2), ("HUP", 1)] {
         let trap = format!("trap 'echo told; exit 9' {name}; {SCRIPT} wait");

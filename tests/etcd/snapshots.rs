@@ -244,7 +244,12 @@ async fn follow_until_switch(source: Server) {
         &[
             "import",
             "--from-etcd",
-            &source.endpoints[0],
+            // The first member is down.
+            &format!(
+                "{},http://{}",
+                crate::harness::free_address(),
+                source.endpoints[0]
+            ),
             "--switch-after",
             "1m",
         ],
