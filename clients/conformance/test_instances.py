@@ -4,11 +4,12 @@ import json
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from commands import CommandDriver
-from processes import DEADLINE_SECONDS, KEYSPACE, Driver, concurrently, eventually
+from processes import CLIENTS, DEADLINE_SECONDS, KEYSPACE, Driver, concurrently, eventually
 
 
 class Fleet:
@@ -116,6 +117,25 @@ def test_a_part_of_the_values_is_no_version_until_it_is_applied(cluster, root, f
     fleet.stop()
 
 
+def test_an_instance_without_a_copy_waits_for_an_import(cluster, root, fleet, tmp_path):
+    report = {"healthy": False, "detail": "waiting for a restore or a new version"}
+    root.put(".quorate/config/prefix/awaited/instance/older", json.dumps(report))
+    (tmp_path / "keys.jsonl").write_text(json.dumps({"key": "awaited/host", "value": "imported"}))
+
+    def start(instance):
+        instance.follow("awaited", tmp_path)
+        assert instance("values") == {"host": "imported"}, instance
+
+    with ThreadPoolExecutor() as pool:
+        started = pool.submit(fleet.each, start)
+        # The Rust library has no logger.
+        logs = [it.log for it in fleet.instances if it.name != "rust"]
+        eventually(lambda: all(it.exists() and "is empty until" in it.read_text() for it in logs), True)
+        cluster.run("import", tmp_path / "keys.jsonl")
+        started.result()
+    fleet.stop()
+
+
 def test_the_last_version_that_worked_outlasts_a_restart(root, fleet):
     root.put("rejected/version", "first")
     fleet.start("rejected")
@@ -187,3 +207,34 @@ def test_python_announces_an_exit_without_close(cluster, root, ending, healthy):
     subprocess.run([sys.executable, "-c", program], timeout=DEADLINE_SECONDS, check=healthy)
     fields = {"stopped": True, "healthy": healthy}
     assert reports(root, ending, fields) == [fields]
+
+
+@pytest.mark.parametrize(
+    ("name", "ending", "stopped"),
+    [
+        ("exit", "process.exit(0)", True),
+        ("drain", "await client.close()", True),
+        ("throw", "throw new Error()", False),
+    ],
+)
+def test_typescript_announces_a_successful_exit_without_close(cluster, root, name, ending, stopped):
+    pretend_rollout(root, name)
+    options = {"endpoints": cluster.endpoints, "certsDir": str(cluster.root_certs), "keyspace": KEYSPACE}
+    program = f"""import {{ connect }} from "{CLIENTS}/typescript/dist/src/index.js";
+        const client = await connect({json.dumps(options)});
+        const {{ instance }} = await client.liveConfig("{name}");
+        while (!(await client.get(".quorate/config/prefix/{name}/instance/" + instance)).text);
+        {ending};"""
+    subprocess.run(["node", "--input-type=module", "-e", program], timeout=DEADLINE_SECONDS, check=stopped)
+    assert reports(root, name, ["stopped"]) == [{"stopped": stopped}]
+
+
+def test_go_announces_a_shutdown_when_its_client_is_closed(cluster, root, tmp_path):
+    pretend_rollout(root, "closing")
+    driver = Driver("go", cluster)
+    driver.connect()
+    driver.follow("closing", tmp_path)
+    eventually(lambda: reports(root, "closing", ["stopped"]), [{"stopped": False}])
+    driver("close")
+    driver.stop()
+    assert reports(root, "closing", ["stopped"]) == [{"stopped": True}]

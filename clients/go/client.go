@@ -34,7 +34,7 @@ type session struct {
 }
 
 // Close closes the connections, which are shared with this client's sessions and keyspace clients. Calling Close on one
-// of those is a no-op.
+// of those is a no-op. It first ends the live configurations in an orderly way.
 func (c *Client) Close() {
 	if c.isOwner {
 		c.link.close()

@@ -91,6 +91,7 @@ type LiveConfig struct {
 	isDelivered bool
 	cancel      context.CancelFunc
 	tasks       sync.WaitGroup
+	withdrawn   chan struct{} // Closed once the last report has been sent.
 	logger      *slog.Logger
 	// The kind of problem that was last logged, and when.
 	warned   string
@@ -104,7 +105,8 @@ type LiveConfig struct {
 // LiveConfig reads the configuration under prefix, at most 64 MiB, and keeps it current until Close. The process
 // reports its version and health, and takes part in staged rollouts. The context applies only to the first read.
 //
-// It fails if there are no values to start with, or with the error of the first OnChange.
+// It fails if there are no values to start with, or with the error of the first OnChange. Without a copy, it waits
+// for a pending restore until the context is done.
 func (c *Client) LiveConfig(ctx context.Context, prefix string, options ConfigOptions) (*LiveConfig, error) {
 	if options.CacheMaxAge < 0 {
 		return nil, invalid("cache_max_age", "%v; allowed: more than 0", options.CacheMaxAge)
@@ -130,7 +132,13 @@ func (c *Client) LiveConfig(ctx context.Context, prefix string, options ConfigOp
 	changed := newWakeup()
 	l.tasks.Go(func() { c.notifyChanges(ctx, changed, reader.prefix, PerRange()) })
 	l.tasks.Go(func() { c.notifyChanges(ctx, changed, reader.rolloutKey(), OneKey()) })
-	l.tasks.Go(func() { l.reporter.run(ctx, c, reader.dir+"instance/"+reader.instance) })
+	l.withdrawn = make(chan struct{})
+	c.link.configs.Store(l, nil)
+	l.tasks.Go(func() {
+		l.reporter.run(ctx, c, reader.dir+"instance/"+reader.instance)
+		c.link.configs.Delete(l)
+		close(l.withdrawn)
+	})
 	l.tasks.Go(func() { l.follow(ctx, changed) })
 	return l, nil
 }
@@ -161,18 +169,24 @@ func (l *LiveConfig) ReportHealthy() { l.reporter.setFailure("") }
 
 // Close stops following the prefix, and removes the instance's report. The values remain readable.
 //
-// Call it before the client is closed and the process exits: a rollout takes an instance that disappears for a crash.
+// Call it, or close the client, before the process exits: a rollout takes an instance that disappears for a crash.
 func (l *LiveConfig) Close() {
+	l.withdraw()
+	l.tasks.Wait()
+}
+
+// withdraw is Close without waiting for OnChange.
+func (l *LiveConfig) withdraw() {
 	if isPanicking() {
 		l.ReportFailure("the program panicked")
 	}
 	l.cancel()
-	l.tasks.Wait()
+	<-l.withdrawn
 }
 
 // isPanicking reports whether a panic is running the deferred calls. Unlike recover, it does not stop the panic.
 func isPanicking() bool {
-	callers := make([]uintptr, 16)
+	callers := make([]uintptr, 64)
 	frames := runtime.CallersFrames(callers[:runtime.Callers(0, callers)])
 	for {
 		frame, hasMore := frames.Next()
@@ -190,12 +204,12 @@ func (l *LiveConfig) Format(out fmt.State, _ rune) {
 // open delivers the first version, from the cluster or else from the copy.
 func (l *LiveConfig) open(ctx context.Context) error {
 	if l.cache == nil {
-		_, err := l.refresh(ctx)
+		_, err := l.firstRefresh(ctx, false)
 		return err
 	}
 	saved, problem := l.cache.load()
 	l.reader.applied = saved
-	isRejected, err := l.refresh(ctx)
+	isRejected, err := l.firstRefresh(ctx, problem == nil)
 	switch {
 	case problem != nil && isRetryable(err):
 		return fmt.Errorf("%w; no usable last-known-good copy: %w", err, problem)
@@ -210,6 +224,20 @@ func (l *LiveConfig) open(ctx context.Context) error {
 	l.status.Cached = true
 	l.recordOutdated(isRejected, err)
 	return nil
+}
+
+// firstRefresh waits, unless there is a copy, while a restore is in progress or other instances wait for one.
+func (l *LiveConfig) firstRefresh(ctx context.Context, hasCopy bool) (isRejected bool, err error) {
+	for isWaiting := false; ; isWaiting = true {
+		isRejected, err = l.refresh(ctx)
+		var failure *Error
+		if hasCopy || isRejected || ctx.Err() != nil || !errors.As(err, &failure) || !failure.Retryable ||
+			!isWaiting && failure != errRestorePending && failure.Metadata["restoring"] == "" {
+			return isRejected, err
+		}
+		l.warn("restore", errRestorePending.Message)
+		wait(ctx, transientRetryDelay)
+	}
 }
 
 func (l *LiveConfig) follow(ctx context.Context, changed wakeup) {

@@ -31,6 +31,11 @@ var errReplaced = &Error{
 		"run `quorate backup restore`, or `quorate config apply` without stages",
 }
 
+var errRestorePending = &Error{
+	Effect: EffectNone, Retryable: true,
+	Message: "the prefix is empty until its keyspace is restored; waiting for that, or for a new version",
+}
+
 // configVersion is the result of one read of a configuration.
 type configVersion struct {
 	values map[string]string
@@ -166,6 +171,8 @@ func (r *configReader) readProgress(ctx context.Context) (*configProgress, uint6
 func (r *configReader) checkComplete(ctx context.Context, values map[string]string, page *pb.ScanResponse) error {
 	known := r.applied
 	switch {
+	case len(values) == 0 && known.readAt.IsZero():
+		return r.checkNoRestoreAwaited(ctx, page)
 	case page.KeyspaceIncarnation == 0 || page.KeyspaceIncarnation == known.incarnation || len(known.values) == 0:
 		return nil
 	case len(values) == 0:
@@ -189,6 +196,22 @@ func (r *configReader) checkComplete(ctx context.Context, values map[string]stri
 				hasStep[bundle] = err == nil && head.Revision != 0 && head.Revision <= page.AtRevision
 			}
 		}
+	}
+	return nil
+}
+
+// checkNoRestoreAwaited returns errRestorePending if another instance has kept its values from a lost keyspace, or a
+// restore followed the empty scan.
+func (r *configReader) checkNoRestoreAwaited(ctx context.Context, empty *pb.ScanResponse) error {
+	reports, page, err := r.scan(ctx, r.dir+"instance/")
+	if hasReason(err, "PERMISSION_DENIED") {
+		return nil
+	} else if err != nil {
+		return err
+	}
+	isWaiting := func(report string) bool { return strings.Contains(report, detailAwaitsRestore) }
+	if slices.ContainsFunc(slices.Collect(maps.Values(reports)), isWaiting) || page.IsRestored && !empty.IsRestored {
+		return errRestorePending
 	}
 	return nil
 }

@@ -12,6 +12,7 @@ import (
 	"runtime"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 	"unicode/utf16"
@@ -112,6 +113,8 @@ type link struct {
 	timeout     time.Duration
 	accessToken *reloaded[string]
 	connections []*grpc.ClientConn
+	// The set of each *LiveConfig that still reports.
+	configs sync.Map
 	// Canceled when the client is closed.
 	lifetime context.Context
 	end      context.CancelFunc
@@ -196,6 +199,9 @@ func (l *link) stopped(ctx context.Context) error {
 }
 
 func (l *link) close() {
+	for config := range l.configs.Range {
+		config.(*LiveConfig).withdraw()
+	}
 	l.end()
 	for _, connection := range l.connections {
 		_ = connection.Close() // Fails only if it is already closed.

@@ -60,6 +60,8 @@ export interface Settings {
   credentials: (() => ChannelCredentials) | undefined;
   /** gRPC metadata sent with every call. */
   metadata: () => Metadata;
+  /** The arguments from which another thread gets the same settings. */
+  source: () => [ConnectOptions, NodeJS.ProcessEnv];
 }
 
 /** Validates the arguments of `connect` and applies defaults. */
@@ -82,6 +84,7 @@ export function readOptions(options: ConnectOptions, env: NodeJS.ProcessEnv = pr
     timeout: checkTimeout(options.timeout ?? timeout),
     credentials,
     metadata: tokenSource(options.accessTokenFile, options.accessToken ?? (env.QUORATE_ACCESS_TOKEN || secret)),
+    source: () => [options, { ...env }],
   };
 }
 

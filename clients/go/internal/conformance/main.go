@@ -120,6 +120,8 @@ func (d *driver) run(ctx context.Context, c command) (result any, err error) {
 		} else {
 			d.config.ReportFailure(c.Value)
 		}
+	case "close":
+		d.client.Close()
 	case "unfollow":
 		d.config.Close()
 	default:

@@ -18,6 +18,7 @@ DETAIL_MAX_CHARS = 200
 HOST_MAX_CHARS = 91
 REJECTED = "the program rejected the values"
 AWAITS_RESTORE = "waiting for a restore or a new version"
+WAITING = "the prefix is empty until its keyspace is restored; waiting for that, or for a new version"
 CRASHED = "the program ended with an exception"
 # The last report of an instance that stops during a rollout lasts this long, so that a new driver sees it.
 STOPPED_TTL_SECONDS = 60
@@ -27,6 +28,10 @@ class ReplacedError(ClientError):
     """The keyspace is not the one that the current values came from, and is not ready yet."""
 
     is_retryable = True
+
+
+class RestorePendingError(ReplacedError):
+    """The prefix is empty, and other instances wait for its restore."""
 
 
 @dataclass(frozen=True)

@@ -4,10 +4,10 @@ import { isDeepStrictEqual } from "node:util";
 import type { Client } from "../client.js";
 import { invalid, QuorateError } from "../errors.js";
 import type { Link } from "../link.js";
-import { notifyChanges, Wakeup } from "../notify.js";
+import { notifyChanges, RETRY_MS, Wakeup } from "../notify.js";
 import { text } from "../values.js";
 import { Copy } from "./copy.js";
-import { Reader, type Version } from "./reader.js";
+import { AWAITS_RESTORE, Reader, type Version, WAITING } from "./reader.js";
 import { Reporter } from "./reporter.js";
 
 /** The interval between reads while no watch reports a change. */
@@ -65,7 +65,7 @@ export interface LiveConfigOptions {
   cacheMaxAge?: number;
   /** Receives warnings, such as that the values are no longer up to date. Defaults to `console.warn`. */
   onWarning?: (warning: string) => void;
-  /** Aborts the first read. */
+  /** Aborts the first read, which waits for a pending restore unless there is a copy. */
   signal?: AbortSignal;
 }
 
@@ -109,11 +109,12 @@ export class LiveConfig {
       ?.load()
       .then((version) => copy.checkAge((reader.applied = version)))
       .catch((problem: Error) => problem);
-    await config.#refresh(options.signal).catch((error: unknown) => config.#startFromCopy(saved, error));
+    const hasCopy = saved !== undefined && !(saved instanceof Error);
+    await config.#firstRefresh(hasCopy, options.signal).catch((error: unknown) => config.#startFromCopy(saved, error));
     if (config.values.names.length === 0) {
       config.#warn("empty", "the prefix is empty; check the prefix, the keyspace and the endpoints");
     }
-    void config.#follow();
+    void config.#follow(link);
     return config;
   }
 
@@ -157,8 +158,8 @@ export class LiveConfig {
   }
 
   /**
-   * Stops following the prefix, and removes the instance's report. The values remain readable. Call it before the client
-   * is closed and the process exits: a rollout takes an instance that disappears for a crash.
+   * Stops following the prefix, and removes the instance's report. The values remain readable. A rollout then continues
+   * without this instance, as it does after an exit with code 0. Any other exit counts as a crash.
    */
   async close(): Promise<void> {
     this.#closed.abort();
@@ -167,6 +168,20 @@ export class LiveConfig {
 
   async [Symbol.asyncDispose](): Promise<void> {
     await this.close();
+  }
+
+  /** Without a copy, waits while a restore is in progress, or other instances wait for one. */
+  async #firstRefresh(hasCopy: boolean, signal: AbortSignal | undefined): Promise<void> {
+    for (let isWaiting = false; ; isWaiting = true) {
+      try {
+        return await this.#refresh(signal);
+      } catch (error) {
+        if (hasCopy || signal?.aborted || !(error instanceof QuorateError && error.isRetryable)) throw error;
+        if (!isWaiting && !("restoring" in error.metadata)) throw error;
+      }
+      this.#warn("restore", WAITING);
+      await pause(RETRY_MS);
+    }
   }
 
   async #startFromCopy(saved: Version | Error | undefined, error: unknown): Promise<void> {
@@ -181,13 +196,13 @@ export class LiveConfig {
     this.#recordOutdated(error);
   }
 
-  async #follow(): Promise<void> {
+  async #follow(link: Link): Promise<void> {
     const { client, prefix, dir, rolloutKey } = this.#reader;
     const { signal } = this.#closed;
     const changed = new Wakeup();
     void notifyChanges(client, { prefix }, changed, signal);
     void notifyChanges(client, { key: rolloutKey }, changed, signal);
-    this.#reporting = this.#reporter.run(client, `${dir}instance/${this.instance}`, signal);
+    this.#reporting = this.#reporter.run(client, link.settings, `${dir}instance/${this.instance}`, signal);
     while (!signal.aborted) {
       await changed.wait(REFRESH_MS, signal);
       await pause(DEBOUNCE_MS);
@@ -204,7 +219,7 @@ export class LiveConfig {
     const version = await this.#reader.read(signal).catch((error: QuorateError) => {
       if (error.reason === "CLOSED") this.#closed.abort();
       if (error.reason === "KEYSPACE_REPLACED") {
-        this.#reporter.setProgress({ step: 0, rollout: 0, round: 0 }, "waiting for a restore or a new version");
+        this.#reporter.setProgress({ step: 0, rollout: 0, round: 0 }, AWAITS_RESTORE);
       }
       throw error;
     });

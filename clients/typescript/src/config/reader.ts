@@ -9,6 +9,8 @@ import { Kv, Level, type ScanResponse } from "../proto/quorate/v1/kv_pb.js";
 import type { Got } from "../responses.js";
 
 export const CONFIG_MAX_BYTES = 64 << 20;
+export const AWAITS_RESTORE = "waiting for a restore or a new version";
+export const WAITING = "the prefix is empty until its keyspace is restored; waiting for that, or for a new version";
 const HOST_MAX_CHARS = 91;
 const UNSAFE_IN_NAME = /[^A-Za-z0-9._-]/gu;
 const level = "linearizable";
@@ -73,6 +75,10 @@ export class Reader {
       const readAt = Date.now();
       const { progress, revision } = await this.#readProgress(signal);
       const { values, page } = await this.#scan(this.prefix, signal);
+      if (values.size === 0 && this.applied.readAt === 0 && (await this.#isRestoreAwaited(page, signal))) {
+        const metadata = { restoring: this.client.keyspaceName };
+        throw new QuorateError(WAITING, { reason: "KEYSPACE_REPLACED", isRetryable: true, metadata });
+      }
       if (await this.#isIncomplete({ values, page }, signal)) {
         throw new QuorateError(REPLACED, { reason: "KEYSPACE_REPLACED", isRetryable: true });
       }
@@ -103,6 +109,18 @@ export class Reader {
       if ((error as QuorateError).reason !== "PERMISSION_DENIED") throw error;
       this.#deniedUntil = performance.now() + PERMANENT_RETRY_MS;
       return {};
+    }
+  }
+
+  /** Whether another instance has kept its values from a lost keyspace, or a restore followed the empty scan. */
+  async #isRestoreAwaited(empty: ScanResponse, signal: AbortSignal | undefined): Promise<boolean> {
+    try {
+      const { values, page } = await this.#scan(`${this.dir}instance/`, signal);
+      const isAwaited = [...values.values()].some((report) => Buffer.from(report).includes(AWAITS_RESTORE));
+      return isAwaited || (page.isRestored && !empty.isRestored);
+    } catch (error) {
+      if ((error as QuorateError).reason !== "PERMISSION_DENIED") throw error;
+      return false;
     }
   }
 

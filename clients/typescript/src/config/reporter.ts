@@ -2,6 +2,8 @@
 import type { Client } from "../client.js";
 import type { Lease } from "../leases.js";
 import { pauseAfter, RETRY_MS, Wakeup } from "../notify.js";
+import type { Settings } from "../options.js";
+import { reportAtExit } from "./exit.js";
 import type { Progress } from "./reader.js";
 
 const REPORT_TTL_MS = 10_000;
@@ -32,7 +34,11 @@ export class Reporter {
   }
 
   /** Keeps the report in `key` current until `signal` is aborted, and then removes it. Never rejects. */
-  async run(client: Client, key: string, signal: AbortSignal): Promise<void> {
+  async run(client: Client, { source, timeout }: Settings, key: string, signal: AbortSignal): Promise<void> {
+    const target = { keyspace: client.keyspaceName, key, ttl: STOPPED_TTL_MS, timeout };
+    const cancelExitReport = reportAtExit(() =>
+      this.#progress?.isRollingOut ? { ...target, source: source(), value: this.#report(true) } : undefined,
+    );
     let lease: Lease | undefined;
     let stored: string | undefined;
     while (!signal.aborted) {
@@ -54,7 +60,11 @@ export class Reporter {
     }
     // The rollout would take a missing report for a crash.
     if (lease !== undefined && this.#progress?.isRollingOut) {
-      await client.put(key, this.#report(true), { ttl: STOPPED_TTL_MS, level: "linearizable" }).catch(() => {});
+      const announced = client.put(key, this.#report(true), { ttl: STOPPED_TTL_MS, level: "linearizable" });
+      // After the client was closed, only the exit can still announce it.
+      await announced.then(cancelExitReport, () => {});
+    } else {
+      cancelExitReport();
     }
     // If this fails, the report expires with the lease.
     await lease?.revoke().catch(() => {});

@@ -9,12 +9,12 @@ import time
 from typing import TYPE_CHECKING, Callable
 
 from .._config_copy import ConfigCopy
-from .._config_state import CRASHED, REJECTED, ConfigValues, Snapshot
-from .._errors import ClientError
+from .._config_state import CRASHED, REJECTED, WAITING, ConfigValues, RestorePendingError, Snapshot
+from .._errors import ClientError, ServerError
 from .._fork import Process, leak, this_process
 from . import _io
 from ._config_instance import Instance
-from ._notify import notify_changes
+from ._notify import RETRY_SECONDS, notify_changes
 
 if TYPE_CHECKING:
     from ._client import Client
@@ -139,7 +139,7 @@ class LiveConfig:
             except (OSError, ValueError) as error:
                 problem = error
         try:
-            self._refresh()
+            self._first_refresh(has_copy=copy is not None)
         except Exception as error:  # The callback can raise anything.
             if isinstance(error, ClientError):
                 if problem is not None and error.is_retryable:
@@ -155,6 +155,22 @@ class LiveConfig:
             self._warn("the prefix is empty; check the prefix, the keyspace and the endpoints")
         self._start(instance)
         return self
+
+    def _first_refresh(self, has_copy: bool) -> None:
+        """Without a copy, waits while a restore is in progress, or other instances wait for one."""
+        is_waiting = False
+        while True:
+            try:
+                return self._refresh()
+            except ClientError as error:
+                is_restoring = isinstance(error, ServerError) and "restoring" in error.metadata
+                is_pending = is_waiting or is_restoring or isinstance(error, RestorePendingError)
+                if has_copy or not (is_pending and error.is_retryable):
+                    raise
+            if not is_waiting:
+                self._warn(WAITING)
+            is_waiting = True
+            _io.pause(RETRY_SECONDS)
 
     def _start(self, instance: Instance) -> None:
         atexit.register(instance.announce_exit)

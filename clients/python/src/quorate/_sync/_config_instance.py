@@ -53,6 +53,8 @@ class Instance:
             read_at = time.time()
             version, revision = self._version()
             values, page = self._scan(self._prefix)
+            if version and not (values or known.read_at) and self._is_restore_awaited(page):
+                raise state.RestorePendingError(state.WAITING)
             if self._is_incomplete(values, page, known):
                 self.health.set_version(state.Version(0, 0, 0), state.AWAITS_RESTORE)
                 raise state.ReplacedError(
@@ -67,6 +69,17 @@ class Instance:
             # The staged keys of a rollout that has ended meanwhile may be incomplete.
             if (self._client.get(self.rollout_key, level=LEVEL)).revision == revision:
                 return applied, values, version
+
+    def _is_restore_awaited(self, empty: kv.ScanResponse) -> bool:
+        """Whether another instance has kept values from a lost keyspace, or a restore followed the scan."""
+        try:
+            reports, page = self._scan(self._dir + b"instance/")
+        except ClientError as error:
+            if error.reason != "PERMISSION_DENIED":
+                raise
+            return False
+        is_awaited = any(state.AWAITS_RESTORE.encode() in report for report in reports.values())
+        return is_awaited or (page.is_restored and not empty.is_restored)
 
     def _is_incomplete(
         self, values: dict[bytes, bytes], page: kv.ScanResponse, known: state.Snapshot

@@ -52,6 +52,8 @@ class Instance:
             read_at = time.time()
             version, revision = await self._version()
             values, page = await self._scan(self._prefix)
+            if version and not (values or known.read_at) and await self._is_restore_awaited(page):
+                raise state.RestorePendingError(state.WAITING)
             if await self._is_incomplete(values, page, known):
                 self.health.set_version(state.Version(0, 0, 0), state.AWAITS_RESTORE)
                 raise state.ReplacedError(
@@ -66,6 +68,17 @@ class Instance:
             # The staged keys of a rollout that has ended meanwhile may be incomplete.
             if (await self._client.get(self.rollout_key, level=LEVEL)).revision == revision:
                 return applied, values, version
+
+    async def _is_restore_awaited(self, empty: kv.ScanResponse) -> bool:
+        """Whether another instance has kept values from a lost keyspace, or a restore followed the scan."""
+        try:
+            reports, page = await self._scan(self._dir + b"instance/")
+        except ClientError as error:
+            if error.reason != "PERMISSION_DENIED":
+                raise
+            return False
+        is_awaited = any(state.AWAITS_RESTORE.encode() in report for report in reports.values())
+        return is_awaited or (page.is_restored and not empty.is_restored)
 
     async def _is_incomplete(
         self, values: dict[bytes, bytes], page: kv.ScanResponse, known: state.Snapshot
