@@ -212,6 +212,7 @@ func (c *Client) consistency(set *settings, isRead bool) *pb.Consistency {
 	}
 	return &pb.Consistency{
 		Rungs: rungs, SessionToken: token, Fence: set.fence, BestAvailable: set.bestAvailable,
+		NoSession: len(token) == 0,
 	}
 }
 

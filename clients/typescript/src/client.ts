@@ -261,10 +261,10 @@ abstract class Operations {
   protected consistency(
     level: string | undefined,
     { fence = false, bestAvailable = false }: { fence?: boolean; bestAvailable?: boolean } = {},
-  ): MessageInitShape<typeof ConsistencySchema> | undefined {
-    if (level === undefined && this.sessionToken.length === 0 && !fence) return undefined;
+  ): MessageInitShape<typeof ConsistencySchema> {
+    const noSession = this.sessionToken.length === 0;
     const rungs = level === undefined ? [] : parseLadder(level);
-    return { rungs, sessionToken: this.sessionToken, fence, bestAvailable };
+    return { rungs, sessionToken: this.sessionToken, fence, bestAvailable, noSession };
   }
 
   /** @internal */

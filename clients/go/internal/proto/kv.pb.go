@@ -92,12 +92,16 @@ func (Level) EnumDescriptor() ([]byte, []int) {
 type Copies int32
 
 const (
+	// COPIES_COUNT if Rung.copies_count is set, otherwise COPIES_QUORUM.
 	Copies_COPIES_UNSPECIFIED Copies = 0
-	Copies_COPIES_ONE         Copies = 1
-	Copies_COPIES_QUORUM      Copies = 2
+	// One replica.
+	Copies_COPIES_ONE Copies = 1
+	// A majority of the replicas.
+	Copies_COPIES_QUORUM Copies = 2
 	// A majority of the primaries in the receiving node's region or, without regions, in its zone.
 	Copies_COPIES_LOCAL_QUORUM Copies = 3
-	Copies_COPIES_ALL          Copies = 4
+	// All replicas.
+	Copies_COPIES_ALL Copies = 4
 	// The number in Rung.copies_count.
 	Copies_COPIES_COUNT Copies = 5
 	// One replica in that region.
@@ -206,11 +210,16 @@ func (Ack) EnumDescriptor() ([]byte, []int) {
 type Role int32
 
 const (
+	// Not set.
 	Role_ROLE_UNSPECIFIED Role = 0
-	Role_ROLE_LEADER      Role = 1
-	Role_ROLE_FOLLOWER    Role = 2
-	Role_ROLE_PRIMARY     Role = 3
-	Role_ROLE_STAND_IN    Role = 4
+	// The leader of the range's Raft group.
+	Role_ROLE_LEADER Role = 1
+	// Another member of that group.
+	Role_ROLE_FOLLOWER Role = 2
+	// A replica of the range that coordinated an eventual request.
+	Role_ROLE_PRIMARY Role = 3
+	// A node without a replica that coordinated an eventual request.
+	Role_ROLE_STAND_IN Role = 4
 )
 
 // Enum value maps for Role.
@@ -258,9 +267,11 @@ func (Role) EnumDescriptor() ([]byte, []int) {
 	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{3}
 }
 
+// What became of the write.
 type OutcomeResponse_State int32
 
 const (
+	// Not set.
 	OutcomeResponse_STATE_UNSPECIFIED OutcomeResponse_State = 0
 	// The write was applied at `revision`.
 	OutcomeResponse_STATE_APPLIED OutcomeResponse_State = 1
@@ -316,18 +327,20 @@ func (OutcomeResponse_State) EnumDescriptor() ([]byte, []int) {
 // One step of a ladder (a fallback list of levels): a level and its timeout.
 type Rung struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Level Level                  `protobuf:"varint,1,opt,name=level,proto3,enum=quorate.v1.Level" json:"level,omitempty"`
+	// Unspecified: the keyspace's default. Fields that the level does not use are listed in Receipt.ignored.
+	Level Level `protobuf:"varint,1,opt,name=level,proto3,enum=quorate.v1.Level" json:"level,omitempty"`
 	// For LEVEL_BOUNDED: the maximum staleness in milliseconds.
 	StalenessMaxMs uint32 `protobuf:"varint,2,opt,name=staleness_max_ms,json=stalenessMaxMs,proto3" json:"staleness_max_ms,omitempty"`
 	// For LEVEL_EVENTUAL.
 	Copies Copies `protobuf:"varint,3,opt,name=copies,proto3,enum=quorate.v1.Copies" json:"copies,omitempty"`
-	// For LEVEL_EVENTUAL with COPIES_COUNT.
+	// For LEVEL_EVENTUAL: the number of replicas, if `copies` is COPIES_COUNT or unspecified.
 	CopiesCount uint32 `protobuf:"varint,4,opt,name=copies_count,json=copiesCount,proto3" json:"copies_count,omitempty"`
 	// For LEVEL_EVENTUAL: count only primaries, not stand-ins (fallback nodes).
 	Strict bool `protobuf:"varint,5,opt,name=strict,proto3" json:"strict,omitempty"`
 	// For LEVEL_EVENTUAL writes.
 	Ack Ack `protobuf:"varint,6,opt,name=ack,proto3,enum=quorate.v1.Ack" json:"ack,omitempty"`
-	// Milliseconds before the next rung is tried; 0: the time left until the deadline.
+	// Milliseconds before the next rung is tried; 0: the time left until the deadline or, for a read with further
+	// rungs, half of it. A write's linearizable rung needs a budget if an eventual rung follows.
 	BudgetMs      uint32 `protobuf:"varint,7,opt,name=budget_ms,json=budgetMs,proto3" json:"budget_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -415,9 +428,9 @@ func (x *Rung) GetBudgetMs() uint32 {
 // The consistency that a request requires. Empty: the keyspace's default level.
 type Consistency struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Tried in order; the receipt reports which one succeeded. Most requests have one rung.
+	// Tried in order; the receipt reports which one succeeded. At most 8; most requests have one.
 	Rungs []*Rung `protobuf:"bytes,1,rep,name=rungs,proto3" json:"rungs,omitempty"`
-	// An opaque token from an earlier receipt in this keyspace. Required for LEVEL_SESSION. With a token, a
+	// The opaque token from the previous receipt in this keyspace; empty: starts a session. With a token, a
 	// read at any level sees at least what the session has read and written, unless it specifies a revision. A
 	// write replaces the values of its key that the session has seen.
 	SessionToken []byte `protobuf:"bytes,2,opt,name=session_token,json=sessionToken,proto3" json:"session_token,omitempty"`
@@ -428,6 +441,8 @@ type Consistency struct {
 	// If the session guarantee cannot be met in time, returns the best available data instead of failing. The
 	// receipt reports what is missing.
 	BestAvailable bool `protobuf:"varint,4,opt,name=best_available,json=bestAvailable,proto3" json:"best_available,omitempty"`
+	// Without a token: starts no session, which saves computing the receipt's token. LEVEL_SESSION then fails.
+	NoSession     bool `protobuf:"varint,5,opt,name=no_session,json=noSession,proto3" json:"no_session,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -490,12 +505,19 @@ func (x *Consistency) GetBestAvailable() bool {
 	return false
 }
 
+func (x *Consistency) GetNoSession() bool {
+	if x != nil {
+		return x.NoSession
+	}
+	return false
+}
+
 // Identifies a write, so that it is applied only once if retried.
 type RequestId struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A random ID that the client chooses once.
+	// A random ID that the client chooses once; not 0.
 	Client uint64 `protobuf:"fixed64,1,opt,name=client,proto3" json:"client,omitempty"`
-	// Increases by one with each new write of this client.
+	// Starts at 1, and increases by one with each new write of this client.
 	Sequence uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	// The time of the first attempt in microseconds since the epoch; the same on all retries. A write that was
 	// first tried before the oldest one that the server remembers is rejected.
@@ -567,11 +589,15 @@ func (x *RequestId) GetRetryAgeUs() uint64 {
 
 // A latency breakdown in microseconds, measured by the serving node.
 type Micros struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Queue         uint64                 `protobuf:"varint,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	Consensus     uint64                 `protobuf:"varint,2,opt,name=consensus,proto3" json:"consensus,omitempty"`
-	Disk          uint64                 `protobuf:"varint,3,opt,name=disk,proto3" json:"disk,omitempty"`
-	Total         uint64                 `protobuf:"varint,4,opt,name=total,proto3" json:"total,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// From the request's arrival until the range began to process it; 0 at eventual levels.
+	Queue uint64 `protobuf:"varint,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// Until the log committed the write or confirmed the read; 0 at eventual levels.
+	Consensus uint64 `protobuf:"varint,2,opt,name=consensus,proto3" json:"consensus,omitempty"`
+	// The rest of `total`. For an eventual write: until the coordinator had stored it.
+	Disk uint64 `protobuf:"varint,3,opt,name=disk,proto3" json:"disk,omitempty"`
+	// From the request's arrival until its response.
+	Total         uint64 `protobuf:"varint,4,opt,name=total,proto3" json:"total,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -641,9 +667,10 @@ type Receipt struct {
 	Level *Rung `protobuf:"bytes,1,opt,name=level,proto3" json:"level,omitempty"`
 	// The 0-based index of that level in the ladder.
 	Rung uint32 `protobuf:"varint,2,opt,name=rung,proto3" json:"rung,omitempty"`
-	// The serving node and its role.
+	// The serving node.
 	Node uint64 `protobuf:"varint,3,opt,name=node,proto3" json:"node,omitempty"`
-	Role Role   `protobuf:"varint,4,opt,name=role,proto3,enum=quorate.v1.Role" json:"role,omitempty"`
+	// The serving node's role.
+	Role Role `protobuf:"varint,4,opt,name=role,proto3,enum=quorate.v1.Role" json:"role,omitempty"`
 	// Primaries known to have taken part.
 	Replicas []uint64 `protobuf:"varint,5,rep,packed,name=replicas,proto3" json:"replicas,omitempty"`
 	// Stand-ins that took part.
@@ -663,11 +690,12 @@ type Receipt struct {
 	ReplacedUnseen uint32 `protobuf:"varint,12,opt,name=replaced_unseen,json=replacedUnseen,proto3" json:"replaced_unseen,omitempty"`
 	// This is the result of an earlier attempt of the same request. Results of its gets are read from the
 	// range's history; if that is no longer retained, each is replaced by an error.
-	Replayed bool    `protobuf:"varint,13,opt,name=replayed,proto3" json:"replayed,omitempty"`
-	Micros   *Micros `protobuf:"bytes,14,opt,name=micros,proto3" json:"micros,omitempty"`
+	Replayed bool `protobuf:"varint,13,opt,name=replayed,proto3" json:"replayed,omitempty"`
+	// Where the serving node spent the time.
+	Micros *Micros `protobuf:"bytes,14,opt,name=micros,proto3" json:"micros,omitempty"`
 	// The range that served the request.
 	Range uint64 `protobuf:"varint,15,opt,name=range,proto3" json:"range,omitempty"`
-	// The new session token, if the request had one or used LEVEL_SESSION.
+	// The token for the session's next request. Empty with Consistency.no_session, and for leases and outcomes.
 	SessionToken []byte `protobuf:"bytes,16,opt,name=session_token,json=sessionToken,proto3" json:"session_token,omitempty"`
 	// For a ladder: why each of the earlier rungs failed.
 	Failed []string `protobuf:"bytes,17,rep,name=failed,proto3" json:"failed,omitempty"`
@@ -687,7 +715,9 @@ type Receipt struct {
 	// Why an eventual request may have missed an earlier write, or may be missed by a later request, although
 	// their levels overlap; empty: it did not fall back. "primaries": too few primaries responded. "leader": the
 	// range's leader did not respond. "retry": a retry kept values that were written since its first attempt.
-	Fallback      string `protobuf:"bytes,23,opt,name=fallback,proto3" json:"fallback,omitempty"`
+	Fallback string `protobuf:"bytes,23,opt,name=fallback,proto3" json:"fallback,omitempty"`
+	// The fields that the request set but that had no effect, each as "FIELD: reason".
+	Ignored       []string `protobuf:"bytes,24,rep,name=ignored,proto3" json:"ignored,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -883,12 +913,22 @@ func (x *Receipt) GetFallback() string {
 	return ""
 }
 
+func (x *Receipt) GetIgnored() []string {
+	if x != nil {
+		return x.Ignored
+	}
+	return nil
+}
+
 // A key's value as of one revision.
 type KeyValue struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Key      []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Value    []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	Revision uint64                 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key.
+	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// Empty with `keys_only`.
+	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	// The revision of the write. Only revisions from the log can be compared; see `dot` for eventual reads.
+	Revision uint64 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`
 	// Expiry time in microseconds since the epoch, after which the key may be removed; 0: never.
 	ExpiresAt uint64 `protobuf:"varint,4,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	// For a value from the eventual store: the dot (unique ID) of its write, NODE.INCARNATION:COUNT.
@@ -972,10 +1012,13 @@ func (x *KeyValue) GetSiblings() uint32 {
 }
 
 type GetRequest struct {
-	state       protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace    string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	Key         []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Consistency *Consistency           `protobuf:"bytes,3,opt,name=consistency,proto3" json:"consistency,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The key: 1 to 4,096 bytes, unless the keyspace has a lower limit.
+	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// The level and session; absent: the keyspace's default level.
+	Consistency *Consistency `protobuf:"bytes,3,opt,name=consistency,proto3" json:"consistency,omitempty"`
 	// Read as of this revision; 0: the latest.
 	AtRevision    uint64 `protobuf:"varint,4,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1042,12 +1085,14 @@ func (x *GetRequest) GetAtRevision() uint64 {
 
 type GetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Found bool                   `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
+	// Whether the key exists. A missing key is not an error.
+	Found bool `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
 	// Absent when not found.
 	Entry *KeyValue `protobuf:"bytes,2,opt,name=entry,proto3" json:"entry,omitempty"`
-	// Concurrent values, if the key has more than one (eventual store).
+	// The values that are concurrent with `entry`. A put with the receipt's context replaces them all.
 	Siblings []*KeyValue `protobuf:"bytes,3,rep,name=siblings,proto3" json:"siblings,omitempty"`
-	Receipt  *Receipt    `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	// How the request was served.
+	Receipt *Receipt `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	// In counter, set and map keyspaces: the key's merged value.
 	Typed *TypedValue `protobuf:"bytes,5,opt,name=typed,proto3" json:"typed,omitempty"`
 	// No primary took part in the read, so the result may be incomplete.
@@ -1220,14 +1265,17 @@ type isTypedValue_Value interface {
 }
 
 type TypedValue_Counter struct {
+	// The sum of all increments.
 	Counter int64 `protobuf:"zigzag64,1,opt,name=counter,proto3,oneof"`
 }
 
 type TypedValue_Set_ struct {
+	// The elements of a set.
 	Set *TypedValue_Set `protobuf:"bytes,2,opt,name=set,proto3,oneof"`
 }
 
 type TypedValue_Map_ struct {
+	// The fields of a map.
 	Map *TypedValue_Map `protobuf:"bytes,3,opt,name=map,proto3,oneof"`
 }
 
@@ -1238,14 +1286,18 @@ func (*TypedValue_Set_) isTypedValue_Value() {}
 func (*TypedValue_Map_) isTypedValue_Value() {}
 
 type PutRequest struct {
-	state       protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace    string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	Key         []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Value       []byte                 `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
-	Consistency *Consistency           `protobuf:"bytes,4,opt,name=consistency,proto3" json:"consistency,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The key: 1 to 4,096 bytes, unless the keyspace has a lower limit.
+	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// At most 1 MiB, unless the keyspace has another limit.
+	Value []byte `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
+	// The level and session; absent: the keyspace's default level.
+	Consistency *Consistency `protobuf:"bytes,4,opt,name=consistency,proto3" json:"consistency,omitempty"`
 	// TTL in milliseconds; 0: the keyspace's default.
 	TtlMs uint64 `protobuf:"varint,5,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	// Absent: the gateway assigns a request ID.
+	// Makes a retry safe. Absent: the write is applied again if the client repeats it.
 	RequestId *RequestId `protobuf:"bytes,6,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// For eventual levels: the causal context from a get. The write replaces the values that the get saw.
 	// Absent: it replaces the values that the coordinator sees. Empty: it replaces nothing.
@@ -1343,9 +1395,11 @@ func (x *PutRequest) GetLease() uint64 {
 }
 
 type PutResponse struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Revision uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
-	Receipt  *Receipt               `protobuf:"bytes,2,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The revision of the write; 0 if no log has committed it.
+	Revision uint64 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
+	// How the request was served.
+	Receipt *Receipt `protobuf:"bytes,2,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	// For eventual levels: the dot (unique ID) of the write, NODE.INCARNATION:COUNT.
 	Dot           string `protobuf:"bytes,3,opt,name=dot,proto3" json:"dot,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1404,17 +1458,20 @@ func (x *PutResponse) GetDot() string {
 }
 
 type DeleteRequest struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// One key, or the prefix if `prefix` is set.
-	Key         []byte       `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// The level and session; absent: the keyspace's default level.
 	Consistency *Consistency `protobuf:"bytes,3,opt,name=consistency,proto3" json:"consistency,omitempty"`
 	// Delete only if the key's revision is this one; 0: unconditional.
 	IfRevision uint64 `protobuf:"varint,4,opt,name=if_revision,json=ifRevision,proto3" json:"if_revision,omitempty"`
 	// Delete all keys that start with `key`, one bounded step per call.
 	Prefix bool `protobuf:"varint,5,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// From the previous step's response; empty for the first step.
-	PageToken []byte     `protobuf:"bytes,6,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	PageToken []byte `protobuf:"bytes,6,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// As in PutRequest.
 	RequestId *RequestId `protobuf:"bytes,7,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// As in PutRequest.
 	Context       []byte `protobuf:"bytes,8,opt,name=context,proto3,oneof" json:"context,omitempty"`
@@ -1511,11 +1568,13 @@ func (x *DeleteRequest) GetContext() []byte {
 type DeleteResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of existing keys that were deleted.
-	Deleted  uint64 `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	Deleted uint64 `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	// The revision of the write; 0 if no log has committed it.
 	Revision uint64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	// For prefix deletes: the token for the next step; empty: done.
-	NextPageToken []byte   `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	Receipt       *Receipt `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	NextPageToken []byte `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// How the request was served.
+	Receipt *Receipt `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	// As in PutResponse.
 	Dot           string `protobuf:"bytes,5,opt,name=dot,proto3" json:"dot,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1719,7 +1778,7 @@ type Change_PutLatest struct {
 }
 
 type Change_Delete struct {
-	// Map fields only: removes the observed values. To delete a key, use Delete.
+	// Map fields only: removes the observed values. Must be true. To delete a key, use Delete.
 	Delete bool `protobuf:"varint,3,opt,name=delete,proto3,oneof"`
 }
 
@@ -1758,13 +1817,18 @@ func (*Change_Remove) isChange_Change() {}
 func (*Change_Fields_) isChange_Change() {}
 
 type UpdateRequest struct {
-	state       protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace    string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	Key         []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Change      *Change                `protobuf:"bytes,3,opt,name=change,proto3" json:"change,omitempty"`
-	Consistency *Consistency           `protobuf:"bytes,4,opt,name=consistency,proto3" json:"consistency,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The key: 1 to 4,096 bytes, unless the keyspace has a lower limit.
+	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// The change to apply. Required.
+	Change *Change `protobuf:"bytes,3,opt,name=change,proto3" json:"change,omitempty"`
+	// The level and session; absent: the keyspace's default level.
+	Consistency *Consistency `protobuf:"bytes,4,opt,name=consistency,proto3" json:"consistency,omitempty"`
 	// As in PutRequest.
-	Context   []byte     `protobuf:"bytes,5,opt,name=context,proto3,oneof" json:"context,omitempty"`
+	Context []byte `protobuf:"bytes,5,opt,name=context,proto3,oneof" json:"context,omitempty"`
+	// As in PutRequest.
 	RequestId *RequestId `protobuf:"bytes,6,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// TTL in milliseconds of the parts that the update adds; 0: the keyspace's default. A counter that already
 	// exists keeps its expiry.
@@ -1855,9 +1919,11 @@ func (x *UpdateRequest) GetTtlMs() uint64 {
 type UpdateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key's value at the coordinator after the update.
-	Typed         *TypedValue `protobuf:"bytes,1,opt,name=typed,proto3" json:"typed,omitempty"`
-	Receipt       *Receipt    `protobuf:"bytes,2,opt,name=receipt,proto3" json:"receipt,omitempty"`
-	Dot           string      `protobuf:"bytes,3,opt,name=dot,proto3" json:"dot,omitempty"`
+	Typed *TypedValue `protobuf:"bytes,1,opt,name=typed,proto3" json:"typed,omitempty"`
+	// How the request was served.
+	Receipt *Receipt `protobuf:"bytes,2,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	// As in PutResponse.
+	Dot           string `protobuf:"bytes,3,opt,name=dot,proto3" json:"dot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1914,24 +1980,29 @@ func (x *UpdateResponse) GetDot() string {
 }
 
 type ScanRequest struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// The key prefix to scan. Alternatively, set `start` and `end`.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The key prefix to scan. With `start` or `end`, the scan covers their intersection.
 	Prefix []byte `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// First key, inclusive.
 	Start []byte `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
 	// Last key, exclusive; empty: to the end.
-	End      []byte `protobuf:"bytes,4,opt,name=end,proto3" json:"end,omitempty"`
-	Reverse  bool   `protobuf:"varint,5,opt,name=reverse,proto3" json:"reverse,omitempty"`
-	KeysOnly bool   `protobuf:"varint,6,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
-	// Maximum rows per page; 0: the server's limit.
+	End []byte `protobuf:"bytes,4,opt,name=end,proto3" json:"end,omitempty"`
+	// Returns the keys in descending order.
+	Reverse bool `protobuf:"varint,5,opt,name=reverse,proto3" json:"reverse,omitempty"`
+	// Omits the values.
+	KeysOnly bool `protobuf:"varint,6,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
+	// Maximum rows per page, up to 10,000; 0: 10,000.
 	Limit uint32 `protobuf:"varint,7,opt,name=limit,proto3" json:"limit,omitempty"`
-	// Maximum bytes of keys and values per page; 0: the server's limit.
+	// A page ends with the row that brings its keys and values to this size, up to 4 MiB; 0: 4 MiB. It ends
+	// earlier if the message would exceed 4 MiB, but has at least one row.
 	BytesMax uint32 `protobuf:"varint,8,opt,name=bytes_max,json=bytesMax,proto3" json:"bytes_max,omitempty"`
 	// The snapshot revision; 0: the latest, chosen on the first page and used for all pages.
 	AtRevision uint64 `protobuf:"varint,9,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
-	// From the previous page. All other fields must be unchanged.
-	PageToken   []byte       `protobuf:"bytes,10,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// From the previous page. Only `limit`, `bytes_max` and the session token may change between pages.
+	PageToken []byte `protobuf:"bytes,10,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// The level and session; absent: the keyspace's default level.
 	Consistency *Consistency `protobuf:"bytes,11,opt,name=consistency,proto3" json:"consistency,omitempty"`
 	// For the first page of a linearizable scan: other keys that the caller will read at the response's
 	// `at_revision`. All of these reads then form one consistent snapshot. At most 256; each needs read
@@ -2057,8 +2128,9 @@ func (x *ScanRequest) GetSnapshotWith() []*KeyspaceInterval {
 
 // An interval of keys in one keyspace.
 type KeyspaceInterval struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// First key, inclusive.
 	Start []byte `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
 	// Last key, exclusive; empty: to the end.
@@ -2119,13 +2191,15 @@ func (x *KeyspaceInterval) GetEnd() []byte {
 }
 
 type ScanResponse struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	Entries []*KeyValue            `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In key order. Only `next_page_token` shows whether more follow.
+	Entries []*KeyValue `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
 	// Empty: this was the last page.
 	NextPageToken []byte `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// The snapshot that was read.
-	AtRevision uint64   `protobuf:"varint,3,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
-	Receipt    *Receipt `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	AtRevision uint64 `protobuf:"varint,3,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
+	// How the request was served.
+	Receipt *Receipt `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	// Identifies the keyspace. It differs in another cluster, and after the keyspace is recreated or restored.
 	// Earlier releases send 0.
 	KeyspaceIncarnation uint64 `protobuf:"fixed64,5,opt,name=keyspace_incarnation,json=keyspaceIncarnation,proto3" json:"keyspace_incarnation,omitempty"`
@@ -2279,6 +2353,7 @@ type isTerm_Term interface {
 }
 
 type Term_Text struct {
+	// A text term.
 	Text []byte `protobuf:"bytes,1,opt,name=text,proto3,oneof"`
 }
 
@@ -2294,9 +2369,11 @@ func (*Term_Number) isTerm_Term() {}
 // An inclusive interval of terms. With one bound omitted, it covers only terms of the other bound's type
 // (number or text). With both omitted, it covers all terms.
 type TermSpan struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	From          *Term                  `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
-	To            *Term                  `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The lowest term.
+	From *Term `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
+	// The highest term.
+	To            *Term `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2346,21 +2423,30 @@ func (x *TermSpan) GetTo() *Term {
 }
 
 type QueryRequest struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// The index name.
 	Index string `protobuf:"bytes,2,opt,name=index,proto3" json:"index,omitempty"`
 	// At most 64; empty: all terms.
 	Terms []*TermSpan `protobuf:"bytes,3,rep,name=terms,proto3" json:"terms,omitempty"`
-	// The following fields are as in ScanRequest.
-	Prefix      []byte       `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	Start       []byte       `protobuf:"bytes,5,opt,name=start,proto3" json:"start,omitempty"`
-	End         []byte       `protobuf:"bytes,6,opt,name=end,proto3" json:"end,omitempty"`
-	KeysOnly    bool         `protobuf:"varint,7,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
-	Limit       uint32       `protobuf:"varint,8,opt,name=limit,proto3" json:"limit,omitempty"`
-	BytesMax    uint32       `protobuf:"varint,9,opt,name=bytes_max,json=bytesMax,proto3" json:"bytes_max,omitempty"`
-	AtRevision  uint64       `protobuf:"varint,10,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
-	PageToken   []byte       `protobuf:"bytes,11,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// As in ScanRequest.
+	Prefix []byte `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// As in ScanRequest.
+	Start []byte `protobuf:"bytes,5,opt,name=start,proto3" json:"start,omitempty"`
+	// As in ScanRequest.
+	End []byte `protobuf:"bytes,6,opt,name=end,proto3" json:"end,omitempty"`
+	// Omits the values.
+	KeysOnly bool `protobuf:"varint,7,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
+	// As in ScanRequest.
+	Limit uint32 `protobuf:"varint,8,opt,name=limit,proto3" json:"limit,omitempty"`
+	// As in ScanRequest.
+	BytesMax uint32 `protobuf:"varint,9,opt,name=bytes_max,json=bytesMax,proto3" json:"bytes_max,omitempty"`
+	// As in ScanRequest.
+	AtRevision uint64 `protobuf:"varint,10,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
+	// As in ScanRequest.
+	PageToken []byte `protobuf:"bytes,11,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// The level and session; absent: the keyspace's default level.
 	Consistency *Consistency `protobuf:"bytes,12,opt,name=consistency,proto3" json:"consistency,omitempty"`
 	// Of concurrent values, match only the one that a scan returns. By default, any of them can match.
 	FirstValues bool `protobuf:"varint,13,opt,name=first_values,json=firstValues,proto3" json:"first_values,omitempty"`
@@ -2507,7 +2593,8 @@ type QueryResponse struct {
 	// Empty: this was the last page. A page without entries is not necessarily the last.
 	NextPageToken []byte `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// The snapshot that was read; 0: none.
-	AtRevision    uint64   `protobuf:"varint,4,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
+	AtRevision uint64 `protobuf:"varint,4,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
+	// How the request was served.
 	Receipt       *Receipt `protobuf:"bytes,5,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2579,18 +2666,24 @@ func (x *QueryResponse) GetReceipt() *Receipt {
 }
 
 type AggregateRequest struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// Expressions in index syntax. Keys for which they evaluate to the same terms form one group.
 	GroupBy []string `protobuf:"bytes,2,rep,name=group_by,json=groupBy,proto3" json:"group_by,omitempty"`
 	// Expressions whose terms are summarized in each group.
 	Summarize []string `protobuf:"bytes,3,rep,name=summarize,proto3" json:"summarize,omitempty"`
-	// The following fields are as in ScanRequest.
-	Prefix        []byte       `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	Start         []byte       `protobuf:"bytes,5,opt,name=start,proto3" json:"start,omitempty"`
-	End           []byte       `protobuf:"bytes,6,opt,name=end,proto3" json:"end,omitempty"`
-	AtRevision    uint64       `protobuf:"varint,7,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
-	PageToken     []byte       `protobuf:"bytes,8,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// As in ScanRequest.
+	Prefix []byte `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// As in ScanRequest.
+	Start []byte `protobuf:"bytes,5,opt,name=start,proto3" json:"start,omitempty"`
+	// As in ScanRequest.
+	End []byte `protobuf:"bytes,6,opt,name=end,proto3" json:"end,omitempty"`
+	// As in ScanRequest.
+	AtRevision uint64 `protobuf:"varint,7,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
+	// As in ScanRequest.
+	PageToken []byte `protobuf:"bytes,8,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// The level and session; absent: the keyspace's default level.
 	Consistency   *Consistency `protobuf:"bytes,9,opt,name=consistency,proto3" json:"consistency,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2692,12 +2785,15 @@ func (x *AggregateRequest) GetConsistency() *Consistency {
 // Aggregates over the terms of one expression.
 type Summary struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of keys that have a term, and how many of these terms are numbers.
-	Count   uint64 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
+	// The number of keys that have a term.
+	Count uint64 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
+	// How many of these terms are numbers.
 	Numbers uint64 `protobuf:"varint,2,opt,name=numbers,proto3" json:"numbers,omitempty"`
 	// The sum of the numeric terms.
-	Sum           *Term `protobuf:"bytes,3,opt,name=sum,proto3" json:"sum,omitempty"`
-	Min           *Term `protobuf:"bytes,4,opt,name=min,proto3" json:"min,omitempty"`
+	Sum *Term `protobuf:"bytes,3,opt,name=sum,proto3" json:"sum,omitempty"`
+	// The lowest term.
+	Min *Term `protobuf:"bytes,4,opt,name=min,proto3" json:"min,omitempty"`
+	// The highest term.
 	Max           *Term `protobuf:"bytes,5,opt,name=max,proto3" json:"max,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2773,7 +2869,8 @@ type Group struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One for each of `group_by`.
 	Terms []*Term `protobuf:"bytes,1,rep,name=terms,proto3" json:"terms,omitempty"`
-	Keys  uint64  `protobuf:"varint,2,opt,name=keys,proto3" json:"keys,omitempty"`
+	// The number of keys in the group.
+	Keys uint64 `protobuf:"varint,2,opt,name=keys,proto3" json:"keys,omitempty"`
 	// One for each of `summarize`.
 	Summaries     []*Summary `protobuf:"bytes,3,rep,name=summaries,proto3" json:"summaries,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2838,8 +2935,9 @@ type AggregateResponse struct {
 	// Empty: this was the last page.
 	NextPageToken []byte `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// The snapshot that was read; 0: none.
-	AtRevision uint64   `protobuf:"varint,3,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
-	Receipt    *Receipt `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	AtRevision uint64 `protobuf:"varint,3,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
+	// How the request was served.
+	Receipt *Receipt `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	// Keys of which only the newest of several concurrent values was counted.
 	KeysWithSiblings uint64 `protobuf:"varint,5,opt,name=keys_with_siblings,json=keysWithSiblings,proto3" json:"keys_with_siblings,omitempty"`
 	unknownFields    protoimpl.UnknownFields
@@ -2993,14 +3091,17 @@ type isOperation_Operation interface {
 }
 
 type Operation_Put_ struct {
+	// Writes a key.
 	Put *Operation_Put `protobuf:"bytes,1,opt,name=put,proto3,oneof"`
 }
 
 type Operation_Delete_ struct {
+	// Deletes a key.
 	Delete *Operation_Delete `protobuf:"bytes,2,opt,name=delete,proto3,oneof"`
 }
 
 type Operation_Get_ struct {
+	// Reads a key.
 	Get *Operation_Get `protobuf:"bytes,3,opt,name=get,proto3,oneof"`
 }
 
@@ -3010,6 +3111,7 @@ func (*Operation_Delete_) isOperation_Operation() {}
 
 func (*Operation_Get_) isOperation_Operation() {}
 
+// The result of one operation of a batch or transaction.
 type OperationResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Whether the key exists (get) or existed (delete).
@@ -3083,11 +3185,15 @@ func (x *OperationResult) GetError() *Error {
 }
 
 type BatchRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace      string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	Operations    []*Operation           `protobuf:"bytes,2,rep,name=operations,proto3" json:"operations,omitempty"`
-	Consistency   *Consistency           `protobuf:"bytes,3,opt,name=consistency,proto3" json:"consistency,omitempty"`
-	RequestId     *RequestId             `protobuf:"bytes,4,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// At most 4,096, with at most 23 MiB of keys and values.
+	Operations []*Operation `protobuf:"bytes,2,rep,name=operations,proto3" json:"operations,omitempty"`
+	// The level and session; absent: the keyspace's default level.
+	Consistency *Consistency `protobuf:"bytes,3,opt,name=consistency,proto3" json:"consistency,omitempty"`
+	// As in PutRequest.
+	RequestId     *RequestId `protobuf:"bytes,4,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3153,8 +3259,9 @@ func (x *BatchRequest) GetRequestId() *RequestId {
 type BatchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One per operation, in request order.
-	Results       []*OperationResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
-	Receipt       *Receipt           `protobuf:"bytes,2,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	Results []*OperationResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	// How the request was served.
+	Receipt       *Receipt `protobuf:"bytes,2,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3323,14 +3430,21 @@ func (*Expect_Absent) isExpect_State() {}
 func (*Expect_Present) isExpect_State() {}
 
 type CompareAndSetRequest struct {
-	state       protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace    string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	Key         []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Expect      *Expect                `protobuf:"bytes,3,opt,name=expect,proto3" json:"expect,omitempty"`
-	Value       []byte                 `protobuf:"bytes,4,opt,name=value,proto3" json:"value,omitempty"`
-	TtlMs       uint64                 `protobuf:"varint,5,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	Consistency *Consistency           `protobuf:"bytes,6,opt,name=consistency,proto3" json:"consistency,omitempty"`
-	RequestId   *RequestId             `protobuf:"bytes,7,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The key: 1 to 4,096 bytes, unless the keyspace has a lower limit.
+	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// The state that the key must have. Required.
+	Expect *Expect `protobuf:"bytes,3,opt,name=expect,proto3" json:"expect,omitempty"`
+	// At most 1 MiB, unless the keyspace has another limit.
+	Value []byte `protobuf:"bytes,4,opt,name=value,proto3" json:"value,omitempty"`
+	// As in PutRequest.
+	TtlMs uint64 `protobuf:"varint,5,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	// The level and session; absent: the keyspace's default level.
+	Consistency *Consistency `protobuf:"bytes,6,opt,name=consistency,proto3" json:"consistency,omitempty"`
+	// As in PutRequest.
+	RequestId *RequestId `protobuf:"bytes,7,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// As in PutRequest.
 	Lease         uint64 `protobuf:"varint,8,opt,name=lease,proto3" json:"lease,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -3424,13 +3538,15 @@ func (x *CompareAndSetRequest) GetLease() uint64 {
 }
 
 type CompareAndSetResponse struct {
-	state     protoimpl.MessageState `protogen:"open.v1"`
-	Succeeded bool                   `protobuf:"varint,1,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the condition held. A failed condition is not an error.
+	Succeeded bool `protobuf:"varint,1,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
 	// The revision of the write, on success.
 	Revision uint64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	// The current entry, on failure; absent: the key does not exist.
-	Current       *KeyValue `protobuf:"bytes,3,opt,name=current,proto3" json:"current,omitempty"`
-	Receipt       *Receipt  `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	Current *KeyValue `protobuf:"bytes,3,opt,name=current,proto3" json:"current,omitempty"`
+	// How the request was served.
+	Receipt       *Receipt `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3493,10 +3609,13 @@ func (x *CompareAndSetResponse) GetReceipt() *Receipt {
 	return nil
 }
 
+// A condition of a transaction.
 type Compare struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Expect        *Expect                `protobuf:"bytes,2,opt,name=expect,proto3" json:"expect,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key: 1 to 4,096 bytes, unless the keyspace has a lower limit.
+	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The state that the key must have. Required.
+	Expect        *Expect `protobuf:"bytes,2,opt,name=expect,proto3" json:"expect,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3546,14 +3665,19 @@ func (x *Compare) GetExpect() *Expect {
 }
 
 type TxnRequest struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// If all compares succeed, `then` runs; if not, `otherwise` runs.
-	Compare       []*Compare   `protobuf:"bytes,2,rep,name=compare,proto3" json:"compare,omitempty"`
-	Then          []*Operation `protobuf:"bytes,3,rep,name=then,proto3" json:"then,omitempty"`
-	Otherwise     []*Operation `protobuf:"bytes,4,rep,name=otherwise,proto3" json:"otherwise,omitempty"`
-	Consistency   *Consistency `protobuf:"bytes,5,opt,name=consistency,proto3" json:"consistency,omitempty"`
-	RequestId     *RequestId   `protobuf:"bytes,6,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	Compare []*Compare `protobuf:"bytes,2,rep,name=compare,proto3" json:"compare,omitempty"`
+	// Runs if all compares succeed. At most 10,000 operations.
+	Then []*Operation `protobuf:"bytes,3,rep,name=then,proto3" json:"then,omitempty"`
+	// Runs if a compare fails. At most 10,000 operations.
+	Otherwise []*Operation `protobuf:"bytes,4,rep,name=otherwise,proto3" json:"otherwise,omitempty"`
+	// The level and session; absent: the keyspace's default level.
+	Consistency *Consistency `protobuf:"bytes,5,opt,name=consistency,proto3" json:"consistency,omitempty"`
+	// As in PutRequest.
+	RequestId     *RequestId `protobuf:"bytes,6,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3631,12 +3755,15 @@ func (x *TxnRequest) GetRequestId() *RequestId {
 }
 
 type TxnResponse struct {
-	state     protoimpl.MessageState `protogen:"open.v1"`
-	Succeeded bool                   `protobuf:"varint,1,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the condition held. A failed condition is not an error.
+	Succeeded bool `protobuf:"varint,1,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
 	// The results of the operations that ran.
-	Results       []*OperationResult `protobuf:"bytes,2,rep,name=results,proto3" json:"results,omitempty"`
-	Revision      uint64             `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`
-	Receipt       *Receipt           `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	Results []*OperationResult `protobuf:"bytes,2,rep,name=results,proto3" json:"results,omitempty"`
+	// The revision of the transaction.
+	Revision uint64 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`
+	// How the request was served.
+	Receipt       *Receipt `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3700,12 +3827,18 @@ func (x *TxnResponse) GetReceipt() *Receipt {
 }
 
 type HistoryRequest struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	Key      []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// 0: the server's limit.
-	Limit         uint32       `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
-	Consistency   *Consistency `protobuf:"bytes,4,opt,name=consistency,proto3" json:"consistency,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The key: 1 to 4,096 bytes, unless the keyspace has a lower limit.
+	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// The number of versions, at most 1,000; the call fails with RESPONSE_TOO_LARGE if they exceed 23 MiB. 0: as
+	// many as fit in a message of 4 MiB.
+	Limit uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	// The level and session; absent: the keyspace's default level.
+	Consistency *Consistency `protobuf:"bytes,4,opt,name=consistency,proto3" json:"consistency,omitempty"`
+	// From the previous page; empty for the newest versions.
+	PageToken     []byte `protobuf:"bytes,5,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3768,13 +3901,23 @@ func (x *HistoryRequest) GetConsistency() *Consistency {
 	return nil
 }
 
+func (x *HistoryRequest) GetPageToken() []byte {
+	if x != nil {
+		return x.PageToken
+	}
+	return nil
+}
+
 type HistoryResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Newest first.
 	Entries []*HistoryResponse_Entry `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
 	// Versions superseded at or below this revision are garbage-collected; 0: none yet.
-	Floor         uint64   `protobuf:"varint,2,opt,name=floor,proto3" json:"floor,omitempty"`
-	Receipt       *Receipt `protobuf:"bytes,3,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	Floor uint64 `protobuf:"varint,2,opt,name=floor,proto3" json:"floor,omitempty"`
+	// How the request was served.
+	Receipt *Receipt `protobuf:"bytes,3,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	// For the next page of older versions, which may be empty. Empty: this was the last page.
+	NextPageToken []byte `protobuf:"bytes,4,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3830,6 +3973,13 @@ func (x *HistoryResponse) GetReceipt() *Receipt {
 	return nil
 }
 
+func (x *HistoryResponse) GetNextPageToken() []byte {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return nil
+}
+
 type OutcomeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The handle from the error, such as `r7-00c0ffee00000001-42`.
@@ -3876,11 +4026,14 @@ func (x *OutcomeRequest) GetHandle() string {
 }
 
 type OutcomeResponse struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	State    OutcomeResponse_State  `protobuf:"varint,1,opt,name=state,proto3,enum=quorate.v1.OutcomeResponse_State" json:"state,omitempty"`
-	Revision uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// What became of the write.
+	State OutcomeResponse_State `protobuf:"varint,1,opt,name=state,proto3,enum=quorate.v1.OutcomeResponse_State" json:"state,omitempty"`
+	// The revision of the write, if it was applied.
+	Revision uint64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	// For compare-and-set and transactions: whether the condition held.
-	Succeeded     bool     `protobuf:"varint,3,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
+	Succeeded bool `protobuf:"varint,3,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
+	// How the request was served.
 	Receipt       *Receipt `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3945,11 +4098,13 @@ func (x *OutcomeResponse) GetReceipt() *Receipt {
 }
 
 type AwaitConvergedRequest struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// Waits for all of a session's reads and writes. Alternatively, set `key` and `context`.
 	SessionToken []byte `protobuf:"bytes,2,opt,name=session_token,json=sessionToken,proto3" json:"session_token,omitempty"`
-	Key          []byte `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	// The key that `context` belongs to.
+	Key []byte `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
 	// The causal context from a read of the key.
 	Context       []byte `protobuf:"bytes,4,opt,name=context,proto3" json:"context,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -4059,14 +4214,15 @@ func (x *AwaitConvergedResponse) GetReceipt() *Receipt {
 	return nil
 }
 
-// The Lease service's messages (lease.proto) are defined here because nodes forward them in PipelineRequest.
 type LeaseGrantRequest struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// Chosen by the client; 0: derived from the request ID.
 	Id uint64 `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
-	// TTL in milliseconds.
-	TtlMs         uint64     `protobuf:"varint,3,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	// TTL in milliseconds, from 1 second to 30 days.
+	TtlMs uint64 `protobuf:"varint,3,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	// As in PutRequest.
 	RequestId     *RequestId `protobuf:"bytes,4,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4131,11 +4287,15 @@ func (x *LeaseGrantRequest) GetRequestId() *RequestId {
 }
 
 type LeaseGrantResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	TtlMs         uint64                 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	Revision      uint64                 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`
-	Receipt       *Receipt               `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The lease's ID.
+	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The granted TTL in milliseconds.
+	TtlMs uint64 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	// The revision at which the lease was granted.
+	Revision uint64 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`
+	// How the request was served.
+	Receipt       *Receipt `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4199,9 +4359,11 @@ func (x *LeaseGrantResponse) GetReceipt() *Receipt {
 }
 
 type LeaseKeepAliveRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace      string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	Ids           []uint64               `protobuf:"varint,2,rep,packed,name=ids,proto3" json:"ids,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The leases to renew; at most 4,096.
+	Ids           []uint64 `protobuf:"varint,2,rep,packed,name=ids,proto3" json:"ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4253,8 +4415,9 @@ func (x *LeaseKeepAliveRequest) GetIds() []uint64 {
 type LeaseKeepAliveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In the order of the request.
-	Kept          []*LeaseKept `protobuf:"bytes,1,rep,name=kept,proto3" json:"kept,omitempty"`
-	Receipt       *Receipt     `protobuf:"bytes,2,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	Kept []*LeaseKept `protobuf:"bytes,1,rep,name=kept,proto3" json:"kept,omitempty"`
+	// How the request was served.
+	Receipt       *Receipt `protobuf:"bytes,2,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4303,9 +4466,11 @@ func (x *LeaseKeepAliveResponse) GetReceipt() *Receipt {
 	return nil
 }
 
+// The result of renewing one lease.
 type LeaseKept struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The lease's ID.
+	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// The remaining TTL in milliseconds; 0: the lease does not exist.
 	TtlMs         uint64 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -4357,10 +4522,13 @@ func (x *LeaseKept) GetTtlMs() uint64 {
 }
 
 type LeaseRevokeRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace      string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	Id            uint64                 `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
-	RequestId     *RequestId             `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The lease's ID.
+	Id uint64 `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
+	// As in PutRequest.
+	RequestId     *RequestId `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4419,8 +4587,10 @@ func (x *LeaseRevokeRequest) GetRequestId() *RequestId {
 type LeaseRevokeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Keys that this request deleted. Other ranges may have deleted some on their own once the lease ended.
-	Deleted       uint64   `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
-	Revision      uint64   `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	Deleted uint64 `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	// The revision at which the lease ended.
+	Revision uint64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	// How the request was served.
 	Receipt       *Receipt `protobuf:"bytes,3,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4478,9 +4648,11 @@ func (x *LeaseRevokeResponse) GetReceipt() *Receipt {
 }
 
 type LeaseShowRequest struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	Id       uint64                 `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The lease's ID.
+	Id uint64 `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
 	// Also return the attached keys.
 	Keys bool `protobuf:"varint,3,opt,name=keys,proto3" json:"keys,omitempty"`
 	// Internal: return the keys attached in this range; 0: return the lease itself.
@@ -4578,7 +4750,8 @@ func (x *LeaseShowRequest) GetAll() bool {
 // One range's state for a lease.
 type LeaseHeld struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The lease's ID.
+	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// The revision at which the lease was granted.
 	Granted uint64 `protobuf:"varint,2,opt,name=granted,proto3" json:"granted,omitempty"`
 	// The granted TTL; 0: another range owns the lease.
@@ -4649,9 +4822,11 @@ func (x *LeaseHeld) GetKeys() [][]byte {
 
 // Identifies a lease among earlier and later leases with the same ID.
 type LeaseNamed struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	Granted       uint64                 `protobuf:"varint,2,opt,name=granted,proto3" json:"granted,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The lease's ID.
+	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The revision at which the lease was granted.
+	Granted       uint64 `protobuf:"varint,2,opt,name=granted,proto3" json:"granted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4702,7 +4877,8 @@ func (x *LeaseNamed) GetGranted() uint64 {
 
 type LeaseShowResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The lease's ID.
+	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// The granted TTL.
 	TtlMs uint64 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	// Time until the lease expires unless it is renewed, as measured by the leader.
@@ -4710,7 +4886,8 @@ type LeaseShowResponse struct {
 	// The revision at which the lease was granted.
 	Granted uint64 `protobuf:"varint,4,opt,name=granted,proto3" json:"granted,omitempty"`
 	// Sorted bytewise; at most 10,000.
-	Keys    [][]byte `protobuf:"bytes,5,rep,name=keys,proto3" json:"keys,omitempty"`
+	Keys [][]byte `protobuf:"bytes,5,rep,name=keys,proto3" json:"keys,omitempty"`
+	// How the request was served.
 	Receipt *Receipt `protobuf:"bytes,6,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	// Internal: the leases in `named` that have ended.
 	Over []*LeaseNamed `protobuf:"bytes,7,rep,name=over,proto3" json:"over,omitempty"`
@@ -4857,7 +5034,7 @@ type PipelineRequest struct {
 	//	*PipelineRequest_Query
 	//	*PipelineRequest_Aggregate
 	Request isPipelineRequest_Request `protobuf_oneof:"request"`
-	// In milliseconds; 0: the server's default.
+	// In milliseconds, up to one hour; 0: 5 seconds.
 	TimeoutMs     uint32 `protobuf:"varint,11,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5072,70 +5249,87 @@ type isPipelineRequest_Request interface {
 }
 
 type PipelineRequest_Get struct {
+	// As in Kv.Get.
 	Get *GetRequest `protobuf:"bytes,2,opt,name=get,proto3,oneof"`
 }
 
 type PipelineRequest_Put struct {
+	// As in Kv.Put.
 	Put *PutRequest `protobuf:"bytes,3,opt,name=put,proto3,oneof"`
 }
 
 type PipelineRequest_Delete struct {
+	// As in Kv.Delete.
 	Delete *DeleteRequest `protobuf:"bytes,4,opt,name=delete,proto3,oneof"`
 }
 
 type PipelineRequest_Scan struct {
+	// As in Kv.Scan.
 	Scan *ScanRequest `protobuf:"bytes,5,opt,name=scan,proto3,oneof"`
 }
 
 type PipelineRequest_Batch struct {
+	// As in Kv.Batch.
 	Batch *BatchRequest `protobuf:"bytes,6,opt,name=batch,proto3,oneof"`
 }
 
 type PipelineRequest_CompareAndSet struct {
+	// As in Kv.CompareAndSet.
 	CompareAndSet *CompareAndSetRequest `protobuf:"bytes,7,opt,name=compare_and_set,json=compareAndSet,proto3,oneof"`
 }
 
 type PipelineRequest_Txn struct {
+	// As in Kv.Txn.
 	Txn *TxnRequest `protobuf:"bytes,8,opt,name=txn,proto3,oneof"`
 }
 
 type PipelineRequest_History struct {
+	// As in Kv.History.
 	History *HistoryRequest `protobuf:"bytes,9,opt,name=history,proto3,oneof"`
 }
 
 type PipelineRequest_Outcome struct {
+	// As in Kv.Outcome.
 	Outcome *OutcomeRequest `protobuf:"bytes,10,opt,name=outcome,proto3,oneof"`
 }
 
 type PipelineRequest_Update struct {
+	// As in Kv.Update.
 	Update *UpdateRequest `protobuf:"bytes,12,opt,name=update,proto3,oneof"`
 }
 
 type PipelineRequest_AwaitConverged struct {
+	// As in Kv.AwaitConverged.
 	AwaitConverged *AwaitConvergedRequest `protobuf:"bytes,13,opt,name=await_converged,json=awaitConverged,proto3,oneof"`
 }
 
 type PipelineRequest_LeaseGrant struct {
+	// As in Lease.Grant.
 	LeaseGrant *LeaseGrantRequest `protobuf:"bytes,20,opt,name=lease_grant,json=leaseGrant,proto3,oneof"`
 }
 
 type PipelineRequest_LeaseKeepAlive struct {
+	// As in Lease.Renew.
 	LeaseKeepAlive *LeaseKeepAliveRequest `protobuf:"bytes,21,opt,name=lease_keep_alive,json=leaseKeepAlive,proto3,oneof"`
 }
 
 type PipelineRequest_LeaseRevoke struct {
+	// As in Lease.Revoke.
 	LeaseRevoke *LeaseRevokeRequest `protobuf:"bytes,22,opt,name=lease_revoke,json=leaseRevoke,proto3,oneof"`
 }
 
 type PipelineRequest_LeaseShow struct {
+	// As in Lease.Show.
 	LeaseShow *LeaseShowRequest `protobuf:"bytes,23,opt,name=lease_show,json=leaseShow,proto3,oneof"`
 }
 
 type PipelineRequest_Query struct {
+	// As in Kv.Query.
 	Query *QueryRequest `protobuf:"bytes,24,opt,name=query,proto3,oneof"`
 }
 
 type PipelineRequest_Aggregate struct {
+	// As in Kv.Aggregate.
 	Aggregate *AggregateRequest `protobuf:"bytes,25,opt,name=aggregate,proto3,oneof"`
 }
 
@@ -5175,7 +5369,8 @@ func (*PipelineRequest_Aggregate) isPipelineRequest_Request() {}
 
 type PipelineResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The ID of the request.
+	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Types that are valid to be assigned to Response:
 	//
 	//	*PipelineResponse_Get
@@ -5412,74 +5607,92 @@ type isPipelineResponse_Response interface {
 }
 
 type PipelineResponse_Get struct {
+	// As in Kv.Get.
 	Get *GetResponse `protobuf:"bytes,2,opt,name=get,proto3,oneof"`
 }
 
 type PipelineResponse_Put struct {
+	// As in Kv.Put.
 	Put *PutResponse `protobuf:"bytes,3,opt,name=put,proto3,oneof"`
 }
 
 type PipelineResponse_Delete struct {
+	// As in Kv.Delete.
 	Delete *DeleteResponse `protobuf:"bytes,4,opt,name=delete,proto3,oneof"`
 }
 
 type PipelineResponse_Scan struct {
+	// As in Kv.Scan.
 	Scan *ScanResponse `protobuf:"bytes,5,opt,name=scan,proto3,oneof"`
 }
 
 type PipelineResponse_Batch struct {
+	// As in Kv.Batch.
 	Batch *BatchResponse `protobuf:"bytes,6,opt,name=batch,proto3,oneof"`
 }
 
 type PipelineResponse_CompareAndSet struct {
+	// As in Kv.CompareAndSet.
 	CompareAndSet *CompareAndSetResponse `protobuf:"bytes,7,opt,name=compare_and_set,json=compareAndSet,proto3,oneof"`
 }
 
 type PipelineResponse_Txn struct {
+	// As in Kv.Txn.
 	Txn *TxnResponse `protobuf:"bytes,8,opt,name=txn,proto3,oneof"`
 }
 
 type PipelineResponse_History struct {
+	// As in Kv.History.
 	History *HistoryResponse `protobuf:"bytes,9,opt,name=history,proto3,oneof"`
 }
 
 type PipelineResponse_Outcome struct {
+	// As in Kv.Outcome.
 	Outcome *OutcomeResponse `protobuf:"bytes,10,opt,name=outcome,proto3,oneof"`
 }
 
 type PipelineResponse_Error struct {
+	// The request failed. The stream stays open.
 	Error *Error `protobuf:"bytes,11,opt,name=error,proto3,oneof"`
 }
 
 type PipelineResponse_Update struct {
+	// As in Kv.Update.
 	Update *UpdateResponse `protobuf:"bytes,12,opt,name=update,proto3,oneof"`
 }
 
 type PipelineResponse_AwaitConverged struct {
+	// As in Kv.AwaitConverged.
 	AwaitConverged *AwaitConvergedResponse `protobuf:"bytes,13,opt,name=await_converged,json=awaitConverged,proto3,oneof"`
 }
 
 type PipelineResponse_LeaseGrant struct {
+	// As in Lease.Grant.
 	LeaseGrant *LeaseGrantResponse `protobuf:"bytes,20,opt,name=lease_grant,json=leaseGrant,proto3,oneof"`
 }
 
 type PipelineResponse_LeaseKeepAlive struct {
+	// As in Lease.Renew.
 	LeaseKeepAlive *LeaseKeepAliveResponse `protobuf:"bytes,21,opt,name=lease_keep_alive,json=leaseKeepAlive,proto3,oneof"`
 }
 
 type PipelineResponse_LeaseRevoke struct {
+	// As in Lease.Revoke.
 	LeaseRevoke *LeaseRevokeResponse `protobuf:"bytes,22,opt,name=lease_revoke,json=leaseRevoke,proto3,oneof"`
 }
 
 type PipelineResponse_LeaseShow struct {
+	// As in Lease.Show.
 	LeaseShow *LeaseShowResponse `protobuf:"bytes,23,opt,name=lease_show,json=leaseShow,proto3,oneof"`
 }
 
 type PipelineResponse_Query struct {
+	// As in Kv.Query.
 	Query *QueryResponse `protobuf:"bytes,24,opt,name=query,proto3,oneof"`
 }
 
 type PipelineResponse_Aggregate struct {
+	// As in Kv.Aggregate.
 	Aggregate *AggregateResponse `protobuf:"bytes,25,opt,name=aggregate,proto3,oneof"`
 }
 
@@ -5523,12 +5736,14 @@ func (*PipelineResponse_Aggregate) isPipelineResponse_Response() {}
 type Error struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A gRPC status code.
-	Code    uint32 `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`
+	Code uint32 `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`
+	// For people; its wording may change.
 	Message string `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
 	// Machine-readable, as in google.rpc.ErrorInfo.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Whether the request took effect: none, applied or unknown.
-	Effect       string `protobuf:"bytes,4,opt,name=effect,proto3" json:"effect,omitempty"`
+	Effect string `protobuf:"bytes,4,opt,name=effect,proto3" json:"effect,omitempty"`
+	// How long to wait before a retry, in milliseconds; 0: no advice.
 	RetryAfterMs uint32 `protobuf:"varint,5,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
 	// Details of the reason: field, limit, revision, ranges, replicas, levels, handle.
 	Metadata      map[string]string `protobuf:"bytes,6,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -5608,6 +5823,7 @@ func (x *Error) GetMetadata() map[string]string {
 	return nil
 }
 
+// The elements of a set.
 type TypedValue_Set struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Sorted bytewise.
@@ -5653,6 +5869,7 @@ func (x *TypedValue_Set) GetElements() [][]byte {
 	return nil
 }
 
+// The fields of a map.
 type TypedValue_Map struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Sorted bytewise by name.
@@ -5701,12 +5918,16 @@ func (x *TypedValue_Map) GetFields() []*TypedValue_Field {
 // A map field. It has one merged value for each type that was written to it.
 type TypedValue_Field struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Name  []byte                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The field's name.
+	Name []byte `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Register values; more than one if they are concurrent. A last-write-wins register lists the latest
 	// first.
-	Values        [][]byte            `protobuf:"bytes,2,rep,name=values,proto3" json:"values,omitempty"`
-	Counter       *int64              `protobuf:"zigzag64,3,opt,name=counter,proto3,oneof" json:"counter,omitempty"`
-	Elements      [][]byte            `protobuf:"bytes,4,rep,name=elements,proto3" json:"elements,omitempty"`
+	Values [][]byte `protobuf:"bytes,2,rep,name=values,proto3" json:"values,omitempty"`
+	// The sum of the field's increments; absent: it has none.
+	Counter *int64 `protobuf:"zigzag64,3,opt,name=counter,proto3,oneof" json:"counter,omitempty"`
+	// The field's set, sorted bytewise.
+	Elements [][]byte `protobuf:"bytes,4,rep,name=elements,proto3" json:"elements,omitempty"`
+	// The field's nested map.
 	Fields        []*TypedValue_Field `protobuf:"bytes,5,rep,name=fields,proto3" json:"fields,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5777,9 +5998,11 @@ func (x *TypedValue_Field) GetFields() []*TypedValue_Field {
 	return nil
 }
 
+// Elements of a set.
 type Change_Elements struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Elements      [][]byte               `protobuf:"bytes,1,rep,name=elements,proto3" json:"elements,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Elements of a set.
+	Elements      [][]byte `protobuf:"bytes,1,rep,name=elements,proto3" json:"elements,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5821,10 +6044,13 @@ func (x *Change_Elements) GetElements() [][]byte {
 	return nil
 }
 
+// A change to one field of a map.
 type Change_Field struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          []byte                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Change        *Change                `protobuf:"bytes,2,opt,name=change,proto3" json:"change,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The field's name.
+	Name []byte `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The change to apply. Required.
+	Change        *Change `protobuf:"bytes,2,opt,name=change,proto3" json:"change,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5873,9 +6099,11 @@ func (x *Change_Field) GetChange() *Change {
 	return nil
 }
 
+// Changes to fields of a map.
 type Change_Fields struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Fields        []*Change_Field        `protobuf:"bytes,1,rep,name=fields,proto3" json:"fields,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Changes to fields of a map.
+	Fields        []*Change_Field `protobuf:"bytes,1,rep,name=fields,proto3" json:"fields,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5917,11 +6145,15 @@ func (x *Change_Fields) GetFields() []*Change_Field {
 	return nil
 }
 
+// Writes a key.
 type Operation_Put struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Key   []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Value []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	TtlMs uint64                 `protobuf:"varint,3,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	// The key: 1 to 4,096 bytes, unless the keyspace has a lower limit.
+	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// At most 1 MiB, unless the keyspace has another limit.
+	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	// As in PutRequest.
+	TtlMs uint64 `protobuf:"varint,3,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	// As in PutRequest. In a batch, a lease that does not exist fails all operations on the same range.
 	Lease         uint64 `protobuf:"varint,4,opt,name=lease,proto3" json:"lease,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -5986,9 +6218,11 @@ func (x *Operation_Put) GetLease() uint64 {
 	return 0
 }
 
+// Deletes a key.
 type Operation_Delete struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key: 1 to 4,096 bytes, unless the keyspace has a lower limit.
+	Key           []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6030,9 +6264,11 @@ func (x *Operation_Delete) GetKey() []byte {
 	return nil
 }
 
+// Reads a key.
 type Operation_Get struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key: 1 to 4,096 bytes, unless the keyspace has a lower limit.
+	Key           []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6074,11 +6310,13 @@ func (x *Operation_Get) GetKey() []byte {
 	return nil
 }
 
+// One write of the key.
 type HistoryResponse_Entry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Absent value with deleted = true: the key was removed at this revision.
 	Version *KeyValue `protobuf:"bytes,1,opt,name=version,proto3" json:"version,omitempty"`
-	Deleted bool      `protobuf:"varint,2,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	// The write deleted the key.
+	Deleted bool `protobuf:"varint,2,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	// The user who wrote or deleted the key; empty: unknown.
 	Author        string `protobuf:"bytes,3,opt,name=author,proto3" json:"author,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -6149,12 +6387,14 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\fcopies_count\x18\x04 \x01(\rR\vcopiesCount\x12\x16\n" +
 	"\x06strict\x18\x05 \x01(\bR\x06strict\x12!\n" +
 	"\x03ack\x18\x06 \x01(\x0e2\x0f.quorate.v1.AckR\x03ack\x12\x1b\n" +
-	"\tbudget_ms\x18\a \x01(\rR\bbudgetMs\"\x97\x01\n" +
+	"\tbudget_ms\x18\a \x01(\rR\bbudgetMs\"\xb6\x01\n" +
 	"\vConsistency\x12&\n" +
 	"\x05rungs\x18\x01 \x03(\v2\x10.quorate.v1.RungR\x05rungs\x12#\n" +
 	"\rsession_token\x18\x02 \x01(\fR\fsessionToken\x12\x14\n" +
 	"\x05fence\x18\x03 \x01(\bR\x05fence\x12%\n" +
-	"\x0ebest_available\x18\x04 \x01(\bR\rbestAvailable\"\x98\x01\n" +
+	"\x0ebest_available\x18\x04 \x01(\bR\rbestAvailable\x12\x1d\n" +
+	"\n" +
+	"no_session\x18\x05 \x01(\bR\tnoSession\"\x98\x01\n" +
 	"\tRequestId\x12\x16\n" +
 	"\x06client\x18\x01 \x01(\x06R\x06client\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
@@ -6167,7 +6407,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x05queue\x18\x01 \x01(\x04R\x05queue\x12\x1c\n" +
 	"\tconsensus\x18\x02 \x01(\x04R\tconsensus\x12\x12\n" +
 	"\x04disk\x18\x03 \x01(\x04R\x04disk\x12\x14\n" +
-	"\x05total\x18\x04 \x01(\x04R\x05total\"\x82\x06\n" +
+	"\x05total\x18\x04 \x01(\x04R\x05total\"\x9c\x06\n" +
 	"\aReceipt\x12&\n" +
 	"\x05level\x18\x01 \x01(\v2\x10.quorate.v1.RungR\x05level\x12\x12\n" +
 	"\x04rung\x18\x02 \x01(\rR\x04rung\x12\x12\n" +
@@ -6193,7 +6433,8 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\vdistance_us\x18\x15 \x01(\x04R\n" +
 	"distanceUs\x12\x19\n" +
 	"\bby_lease\x18\x16 \x01(\bR\abyLease\x12\x1a\n" +
-	"\bfallback\x18\x17 \x01(\tR\bfallbackB\x0f\n" +
+	"\bfallback\x18\x17 \x01(\tR\bfallback\x12\x18\n" +
+	"\aignored\x18\x18 \x03(\tR\aignoredB\x0f\n" +
 	"\r_staleness_msB\x13\n" +
 	"\x11_visible_after_us\"\x9b\x01\n" +
 	"\bKeyValue\x12\x10\n" +
@@ -6463,16 +6704,19 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\tsucceeded\x18\x01 \x01(\bR\tsucceeded\x125\n" +
 	"\aresults\x18\x02 \x03(\v2\x1b.quorate.v1.OperationResultR\aresults\x12\x1a\n" +
 	"\brevision\x18\x03 \x01(\x04R\brevision\x12-\n" +
-	"\areceipt\x18\x04 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\"\x8f\x01\n" +
+	"\areceipt\x18\x04 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\"\xae\x01\n" +
 	"\x0eHistoryRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
 	"\x05limit\x18\x03 \x01(\rR\x05limit\x129\n" +
-	"\vconsistency\x18\x04 \x01(\v2\x17.quorate.v1.ConsistencyR\vconsistency\"\xfe\x01\n" +
+	"\vconsistency\x18\x04 \x01(\v2\x17.quorate.v1.ConsistencyR\vconsistency\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x05 \x01(\fR\tpageToken\"\xa6\x02\n" +
 	"\x0fHistoryResponse\x12;\n" +
 	"\aentries\x18\x01 \x03(\v2!.quorate.v1.HistoryResponse.EntryR\aentries\x12\x14\n" +
 	"\x05floor\x18\x02 \x01(\x04R\x05floor\x12-\n" +
-	"\areceipt\x18\x03 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\x1ai\n" +
+	"\areceipt\x18\x03 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\x12&\n" +
+	"\x0fnext_page_token\x18\x04 \x01(\fR\rnextPageToken\x1ai\n" +
 	"\x05Entry\x12.\n" +
 	"\aversion\x18\x01 \x01(\v2\x14.quorate.v1.KeyValueR\aversion\x12\x18\n" +
 	"\adeleted\x18\x02 \x01(\bR\adeleted\x12\x16\n" +

@@ -63,7 +63,7 @@ type KvClient interface {
 	Update(ctx context.Context, in *UpdateRequest, opts ...grpc.CallOption) (*UpdateResponse, error)
 	// Atomically evaluates compares and runs one of two lists of operations, within one keyspace.
 	Txn(ctx context.Context, in *TxnRequest, opts ...grpc.CallOption) (*TxnResponse, error)
-	// Returns the retained committed versions of one key, newest first.
+	// Returns a page of the retained committed versions of one key, newest first.
 	History(ctx context.Context, in *HistoryRequest, opts ...grpc.CallOption) (*HistoryResponse, error)
 	// Returns the outcome of a write whose response was lost.
 	Outcome(ctx context.Context, in *OutcomeRequest, opts ...grpc.CallOption) (*OutcomeResponse, error)
@@ -251,7 +251,7 @@ type KvServer interface {
 	Update(context.Context, *UpdateRequest) (*UpdateResponse, error)
 	// Atomically evaluates compares and runs one of two lists of operations, within one keyspace.
 	Txn(context.Context, *TxnRequest) (*TxnResponse, error)
-	// Returns the retained committed versions of one key, newest first.
+	// Returns a page of the retained committed versions of one key, newest first.
 	History(context.Context, *HistoryRequest) (*HistoryResponse, error)
 	// Returns the outcome of a write whose response was lost.
 	Outcome(context.Context, *OutcomeRequest) (*OutcomeResponse, error)

@@ -23,12 +23,16 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// Whether the key was written or deleted.
 type WatchEvent_Kind int32
 
 const (
+	// Not set.
 	WatchEvent_KIND_UNSPECIFIED WatchEvent_Kind = 0
-	WatchEvent_KIND_PUT         WatchEvent_Kind = 1
-	WatchEvent_KIND_DELETE      WatchEvent_Kind = 2
+	// The key was written.
+	WatchEvent_KIND_PUT WatchEvent_Kind = 1
+	// The key was deleted or has expired.
+	WatchEvent_KIND_DELETE WatchEvent_Kind = 2
 )
 
 // Enum value maps for WatchEvent_Kind.
@@ -72,9 +76,11 @@ func (WatchEvent_Kind) EnumDescriptor() ([]byte, []int) {
 	return file_quorate_v1_watch_proto_rawDescGZIP(), []int{2, 0}
 }
 
+// Whether the change is final.
 type WatchEvent_State int32
 
 const (
+	// Not set.
 	WatchEvent_STATE_UNSPECIFIED WatchEvent_State = 0
 	// Committed to the log, and therefore final.
 	WatchEvent_STATE_COMMITTED WatchEvent_State = 1
@@ -126,7 +132,8 @@ func (WatchEvent_State) EnumDescriptor() ([]byte, []int) {
 // A watch's position in one range. Send it in a new request to resume after it.
 type WatchPosition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Range uint64                 `protobuf:"varint,1,opt,name=range,proto3" json:"range,omitempty"`
+	// The range's ID.
+	Range uint64 `protobuf:"varint,1,opt,name=range,proto3" json:"range,omitempty"`
 	// Covers all events up to this revision. If `key` is set, may cover this revision only in part.
 	Revision uint64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	// Opaque; send it back unchanged. It has the last key if a message ended in the middle of a revision, and,
@@ -188,8 +195,9 @@ func (x *WatchPosition) GetKey() []byte {
 }
 
 type WatchRequest struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// Watches one key. Alternatively, set a prefix, an interval, or both for their intersection. If none is
 	// set, watches all keys.
 	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
@@ -212,8 +220,8 @@ type WatchRequest struct {
 	// For keyspaces with an eventual store: also streams writes when they become visible there, before they are
 	// committed. Eventual keyspaces have no log, so they have only these events and no start revision.
 	Tentative bool `protobuf:"varint,11,opt,name=tentative,proto3" json:"tentative,omitempty"`
-	// The interval between progress notifications when there are no events, in milliseconds; 0: the server's
-	// default of 5 s.
+	// The interval between progress notifications when there are no events, in milliseconds, from 100 to
+	// 600,000; 0: 5 seconds.
 	ProgressIntervalMs uint32 `protobuf:"varint,12,opt,name=progress_interval_ms,json=progressIntervalMs,proto3" json:"progress_interval_ms,omitempty"`
 	// Orders events only within each range, so that no range waits for another. A transaction may then arrive in
 	// parts, and only positions or `complete_revision` are safe to resume from. `tentative` implies it.
@@ -343,10 +351,13 @@ func (x *WatchRequest) GetPerRange() bool {
 	return false
 }
 
+// A change of one key.
 type WatchEvent struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Kind  WatchEvent_Kind        `protobuf:"varint,1,opt,name=kind,proto3,enum=quorate.v1.WatchEvent_Kind" json:"kind,omitempty"`
-	State WatchEvent_State       `protobuf:"varint,2,opt,name=state,proto3,enum=quorate.v1.WatchEvent_State" json:"state,omitempty"`
+	// Whether the key was written or deleted.
+	Kind WatchEvent_Kind `protobuf:"varint,1,opt,name=kind,proto3,enum=quorate.v1.WatchEvent_Kind" json:"kind,omitempty"`
+	// Whether the change is final.
+	State WatchEvent_State `protobuf:"varint,2,opt,name=state,proto3,enum=quorate.v1.WatchEvent_State" json:"state,omitempty"`
 	// The new entry. For a delete, only the key and revision are set.
 	Entry *KeyValue `protobuf:"bytes,3,opt,name=entry,proto3" json:"entry,omitempty"`
 	// Concurrent values, if the key has more than one.
@@ -356,8 +367,9 @@ type WatchEvent struct {
 	// The previous entry, if it was requested and existed.
 	Previous *KeyValue `protobuf:"bytes,6,opt,name=previous,proto3" json:"previous,omitempty"`
 	// The previous entry existed, but was garbage-collected or does not fit in a message with the new value.
-	PreviousOmitted bool   `protobuf:"varint,7,opt,name=previous_omitted,json=previousOmitted,proto3" json:"previous_omitted,omitempty"`
-	Range           uint64 `protobuf:"varint,8,opt,name=range,proto3" json:"range,omitempty"`
+	PreviousOmitted bool `protobuf:"varint,7,opt,name=previous_omitted,json=previousOmitted,proto3" json:"previous_omitted,omitempty"`
+	// The range's ID.
+	Range uint64 `protobuf:"varint,8,opt,name=range,proto3" json:"range,omitempty"`
 	// If tentative events were requested: the dots (unique IDs) of writes, NODE.INCARNATION:COUNT. A tentative
 	// event lists its own writes. A committed event lists the writes whose values it commits for the first
 	// time.

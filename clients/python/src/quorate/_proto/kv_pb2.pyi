@@ -77,16 +77,18 @@ class Rung(_message.Message):
     def __init__(self, level: _Optional[_Union[Level, str]] = ..., staleness_max_ms: _Optional[int] = ..., copies: _Optional[_Union[Copies, str]] = ..., copies_count: _Optional[int] = ..., strict: bool = ..., ack: _Optional[_Union[Ack, str]] = ..., budget_ms: _Optional[int] = ...) -> None: ...
 
 class Consistency(_message.Message):
-    __slots__ = ("rungs", "session_token", "fence", "best_available")
+    __slots__ = ("rungs", "session_token", "fence", "best_available", "no_session")
     RUNGS_FIELD_NUMBER: _ClassVar[int]
     SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
     FENCE_FIELD_NUMBER: _ClassVar[int]
     BEST_AVAILABLE_FIELD_NUMBER: _ClassVar[int]
+    NO_SESSION_FIELD_NUMBER: _ClassVar[int]
     rungs: _containers.RepeatedCompositeFieldContainer[Rung]
     session_token: bytes
     fence: bool
     best_available: bool
-    def __init__(self, rungs: _Optional[_Iterable[_Union[Rung, _Mapping]]] = ..., session_token: _Optional[bytes] = ..., fence: bool = ..., best_available: bool = ...) -> None: ...
+    no_session: bool
+    def __init__(self, rungs: _Optional[_Iterable[_Union[Rung, _Mapping]]] = ..., session_token: _Optional[bytes] = ..., fence: bool = ..., best_available: bool = ..., no_session: bool = ...) -> None: ...
 
 class RequestId(_message.Message):
     __slots__ = ("client", "sequence", "first_tried", "retry_age_us")
@@ -113,7 +115,7 @@ class Micros(_message.Message):
     def __init__(self, queue: _Optional[int] = ..., consensus: _Optional[int] = ..., disk: _Optional[int] = ..., total: _Optional[int] = ...) -> None: ...
 
 class Receipt(_message.Message):
-    __slots__ = ("level", "rung", "node", "role", "replicas", "stand_ins", "revision", "context", "staleness_ms", "tentative", "siblings", "replaced_unseen", "replayed", "micros", "range", "session_token", "failed", "session_missing", "visible_after_us", "region", "distance_us", "by_lease", "fallback")
+    __slots__ = ("level", "rung", "node", "role", "replicas", "stand_ins", "revision", "context", "staleness_ms", "tentative", "siblings", "replaced_unseen", "replayed", "micros", "range", "session_token", "failed", "session_missing", "visible_after_us", "region", "distance_us", "by_lease", "fallback", "ignored")
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     RUNG_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -137,6 +139,7 @@ class Receipt(_message.Message):
     DISTANCE_US_FIELD_NUMBER: _ClassVar[int]
     BY_LEASE_FIELD_NUMBER: _ClassVar[int]
     FALLBACK_FIELD_NUMBER: _ClassVar[int]
+    IGNORED_FIELD_NUMBER: _ClassVar[int]
     level: Rung
     rung: int
     node: int
@@ -160,7 +163,8 @@ class Receipt(_message.Message):
     distance_us: int
     by_lease: bool
     fallback: str
-    def __init__(self, level: _Optional[_Union[Rung, _Mapping]] = ..., rung: _Optional[int] = ..., node: _Optional[int] = ..., role: _Optional[_Union[Role, str]] = ..., replicas: _Optional[_Iterable[int]] = ..., stand_ins: _Optional[_Iterable[int]] = ..., revision: _Optional[int] = ..., context: _Optional[bytes] = ..., staleness_ms: _Optional[int] = ..., tentative: bool = ..., siblings: _Optional[int] = ..., replaced_unseen: _Optional[int] = ..., replayed: bool = ..., micros: _Optional[_Union[Micros, _Mapping]] = ..., range: _Optional[int] = ..., session_token: _Optional[bytes] = ..., failed: _Optional[_Iterable[str]] = ..., session_missing: _Optional[str] = ..., visible_after_us: _Optional[int] = ..., region: _Optional[str] = ..., distance_us: _Optional[int] = ..., by_lease: bool = ..., fallback: _Optional[str] = ...) -> None: ...
+    ignored: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, level: _Optional[_Union[Rung, _Mapping]] = ..., rung: _Optional[int] = ..., node: _Optional[int] = ..., role: _Optional[_Union[Role, str]] = ..., replicas: _Optional[_Iterable[int]] = ..., stand_ins: _Optional[_Iterable[int]] = ..., revision: _Optional[int] = ..., context: _Optional[bytes] = ..., staleness_ms: _Optional[int] = ..., tentative: bool = ..., siblings: _Optional[int] = ..., replaced_unseen: _Optional[int] = ..., replayed: bool = ..., micros: _Optional[_Union[Micros, _Mapping]] = ..., range: _Optional[int] = ..., session_token: _Optional[bytes] = ..., failed: _Optional[_Iterable[str]] = ..., session_missing: _Optional[str] = ..., visible_after_us: _Optional[int] = ..., region: _Optional[str] = ..., distance_us: _Optional[int] = ..., by_lease: bool = ..., fallback: _Optional[str] = ..., ignored: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class KeyValue(_message.Message):
     __slots__ = ("key", "value", "revision", "expires_at", "dot", "siblings")
@@ -687,19 +691,21 @@ class TxnResponse(_message.Message):
     def __init__(self, succeeded: bool = ..., results: _Optional[_Iterable[_Union[OperationResult, _Mapping]]] = ..., revision: _Optional[int] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ...) -> None: ...
 
 class HistoryRequest(_message.Message):
-    __slots__ = ("keyspace", "key", "limit", "consistency")
+    __slots__ = ("keyspace", "key", "limit", "consistency", "page_token")
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     keyspace: str
     key: bytes
     limit: int
     consistency: Consistency
-    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., limit: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ...) -> None: ...
+    page_token: bytes
+    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., limit: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., page_token: _Optional[bytes] = ...) -> None: ...
 
 class HistoryResponse(_message.Message):
-    __slots__ = ("entries", "floor", "receipt")
+    __slots__ = ("entries", "floor", "receipt", "next_page_token")
     class Entry(_message.Message):
         __slots__ = ("version", "deleted", "author")
         VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -712,10 +718,12 @@ class HistoryResponse(_message.Message):
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     FLOOR_FIELD_NUMBER: _ClassVar[int]
     RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     entries: _containers.RepeatedCompositeFieldContainer[HistoryResponse.Entry]
     floor: int
     receipt: Receipt
-    def __init__(self, entries: _Optional[_Iterable[_Union[HistoryResponse.Entry, _Mapping]]] = ..., floor: _Optional[int] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ...) -> None: ...
+    next_page_token: bytes
+    def __init__(self, entries: _Optional[_Iterable[_Union[HistoryResponse.Entry, _Mapping]]] = ..., floor: _Optional[int] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., next_page_token: _Optional[bytes] = ...) -> None: ...
 
 class OutcomeRequest(_message.Message):
     __slots__ = ("handle",)

@@ -354,7 +354,8 @@ class Operations:
         request = kv.HistoryRequest(
             keyspace=self._keyspace,
             key=data(key, "key"),
-            limit=limit or 0,
+            # With its highest limit, the server returns all versions or an error, never a shorter page.
+            limit=limit or 1000,
             consistency=self._consistency(level or self._read_level),
         )
         return responses.history(self._run(request, timeout))
@@ -451,12 +452,11 @@ class Operations:
 
     def _consistency(
         self, level: str | None, fence: bool = False, best_available: bool = False
-    ) -> kv.Consistency | None:
-        if level is None and not self._token and not fence:
-            return None
+    ) -> kv.Consistency:
         return kv.Consistency(
             rungs=[] if level is None else parse_ladder(level),
             session_token=self._token,
+            no_session=not self._token,
             fence=fence,
             best_available=best_available,
         )

@@ -23,6 +23,8 @@ export const file_quorate_v1_watch: GenFile = /*@__PURE__*/
  */
 export type WatchPosition = Message<"quorate.v1.WatchPosition"> & {
   /**
+   * The range's ID.
+   *
    * @generated from field: uint64 range = 1;
    */
   range: bigint;
@@ -55,6 +57,8 @@ export const WatchPositionSchema: GenMessage<WatchPosition> = /*@__PURE__*/
  */
 export type WatchRequest = Message<"quorate.v1.WatchRequest"> & {
   /**
+   * Empty: `default`.
+   *
    * @generated from field: string keyspace = 1;
    */
   keyspace: string;
@@ -132,8 +136,8 @@ export type WatchRequest = Message<"quorate.v1.WatchRequest"> & {
   tentative: boolean;
 
   /**
-   * The interval between progress notifications when there are no events, in milliseconds; 0: the server's
-   * default of 5 s.
+   * The interval between progress notifications when there are no events, in milliseconds, from 100 to
+   * 600,000; 0: 5 seconds.
    *
    * @generated from field: uint32 progress_interval_ms = 12;
    */
@@ -156,15 +160,21 @@ export const WatchRequestSchema: GenMessage<WatchRequest> = /*@__PURE__*/
   messageDesc(file_quorate_v1_watch, 1);
 
 /**
+ * A change of one key.
+ *
  * @generated from message quorate.v1.WatchEvent
  */
 export type WatchEvent = Message<"quorate.v1.WatchEvent"> & {
   /**
+   * Whether the key was written or deleted.
+   *
    * @generated from field: quorate.v1.WatchEvent.Kind kind = 1;
    */
   kind: WatchEvent_Kind;
 
   /**
+   * Whether the change is final.
+   *
    * @generated from field: quorate.v1.WatchEvent.State state = 2;
    */
   state: WatchEvent_State;
@@ -205,6 +215,8 @@ export type WatchEvent = Message<"quorate.v1.WatchEvent"> & {
   previousOmitted: boolean;
 
   /**
+   * The range's ID.
+   *
    * @generated from field: uint64 range = 8;
    */
   range: bigint;
@@ -227,20 +239,28 @@ export const WatchEventSchema: GenMessage<WatchEvent> = /*@__PURE__*/
   messageDesc(file_quorate_v1_watch, 2);
 
 /**
+ * Whether the key was written or deleted.
+ *
  * @generated from enum quorate.v1.WatchEvent.Kind
  */
 export enum WatchEvent_Kind {
   /**
+   * Not set.
+   *
    * @generated from enum value: KIND_UNSPECIFIED = 0;
    */
   UNSPECIFIED = 0,
 
   /**
+   * The key was written.
+   *
    * @generated from enum value: KIND_PUT = 1;
    */
   PUT = 1,
 
   /**
+   * The key was deleted or has expired.
+   *
    * @generated from enum value: KIND_DELETE = 2;
    */
   DELETE = 2,
@@ -253,10 +273,14 @@ export const WatchEvent_KindSchema: GenEnum<WatchEvent_Kind> = /*@__PURE__*/
   enumDesc(file_quorate_v1_watch, 2, 0);
 
 /**
+ * Whether the change is final.
+ *
  * @generated from enum quorate.v1.WatchEvent.State
  */
 export enum WatchEvent_State {
   /**
+   * Not set.
+   *
    * @generated from enum value: STATE_UNSPECIFIED = 0;
    */
   UNSPECIFIED = 0,
