@@ -78,7 +78,7 @@ def progress(text: str) -> None:
 
 def available_servers(name: str, options: argparse.Namespace) -> dict[str, str]:
     """Returns the binary of each store for which the group can be measured, and reports the others."""
-    if name in ("etcd", "reads") and not shutil.which(options.etcd_benchmark):
+    if ETCD in GROUPS[name].stores and not shutil.which(options.etcd_benchmark):
         progress(f"{name}: not measured, because --etcd-benchmark does not name a program")
         return {}
     binaries = {CURRENT: options.binary, BASELINE: options.baseline, ETCD: options.etcd}

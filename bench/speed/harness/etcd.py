@@ -6,6 +6,7 @@ import re
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 
 from ports import free_ports
 
@@ -23,9 +24,18 @@ PUTS = ["put", "--key-size=16", f"--val-size={VALUE_BYTES}", "--key-space-size=1
 READS = ["range", READ_KEY, "--consistency=l"]
 
 
+@dataclass(frozen=True)
+class Servers:
+    """The client endpoints and process IDs of a cluster that serves etcd's API."""
+
+    endpoints: list[str]
+    pids: list[int]
+
+
 @contextmanager
-def local_etcd(binary: str) -> Iterator[list[str]]:
-    """Starts etcd with default settings on free loopback ports, and yields its client endpoints."""
+def local_etcd(binary: str) -> Iterator[Servers]:
+    """Starts etcd on free loopback ports, with default settings other than its quota."""
+    pids = []
     endpoints = [f"127.0.0.1:{port}" for port in free_ports(NODES)]
     peers = [f"http://127.0.0.1:{port}" for port in free_ports(NODES)]
     members = ",".join(f"node-{node}={peer}" for node, peer in enumerate(peers))
@@ -36,9 +46,12 @@ def local_etcd(binary: str) -> Iterator[list[str]]:
             command += ["--listen-client-urls", client, "--advertise-client-urls", client]
             command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
             command += ["--initial-cluster", members, "--log-level", "error"]
+            command += ["--quota-backend-bytes", str(8 << 30)]
+            process = stack.enter_context(background(command))
+            pids.append(process.pid)
             # A graceful stop would wait for seconds to hand over leadership.
-            stack.callback(stack.enter_context(background(command)).kill)
-        yield endpoints
+            stack.callback(process.kill)
+        yield Servers(endpoints, pids)
 
 
 def prepare(endpoints: Sequence[str]) -> None:
@@ -63,13 +76,26 @@ def requests_for(seconds: float) -> int:
 
 def benchmark(tool: str, endpoints: Sequence[str], workload: Sequence[str], requests: int) -> float:
     """Runs one of the workloads above, and returns the requests per second."""
-    options = [f"--endpoints={','.join(endpoints)}", f"--conns={CONNECTIONS}", f"--clients={CLIENTS}"]
-    return parse_rate(output_of([tool, *options, *workload, f"--total={requests}"]))
+    return parse_rate(output_of(tool_command(tool, endpoints, [*workload, f"--total={requests}"])))
+
+
+def tool_command(
+    tool: str, endpoints: Sequence[str], workload: Sequence[str], clients: int = CLIENTS
+) -> list[str]:
+    """Returns the command line that runs a workload."""
+    return [
+        tool,
+        f"--endpoints={','.join(endpoints)}",
+        f"--conns={CONNECTIONS}",
+        f"--clients={clients}",
+        *workload,
+    ]
 
 
 def parse_rate(report: str) -> float:
     """Reads the tool's report. Raises `BenchmarkError` for failed requests, which its exit code omits."""
-    rate = re.search(r"Requests/sec:\s*([\d.]+)", report)
-    if rate is None or "Error distribution" in report:
+    # A report on watches begins with the rate of their creation.
+    rates = re.findall(r"Requests/sec:\s*([\d.]+)", report)
+    if not rates or "Error distribution" in report:
         raise BenchmarkError(f"etcd's benchmark failed: {report[-500:].strip()}")
-    return float(rate[1])
+    return float(rates[-1])

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from report import measurements, ycsb
+from report.etcd_loads import LISTS, OTHERS, Suite
 from report.settings import Settings
 from report.table import BASELINE, CURRENT, ETCD, Figures, Row
 
@@ -34,6 +35,15 @@ def _both(measure: Standalone) -> dict[str, Measurement]:
 
 def _ranges(*loads: str) -> dict[str, Measurement]:
     return _both(partial(measurements.many_ranges, loads))
+
+
+def _against_etcd(suite: Suite) -> Group:
+    stores: dict[str, Measurement] = {
+        CURRENT: suite.on_quorate,
+        BASELINE: suite.on_quorate,
+        ETCD: suite.on_etcd,
+    }
+    return Group(stores, list(suite.rows()), turns=3)
 
 
 GROUPS = {
@@ -121,6 +131,9 @@ GROUPS = {
         ],
         turns=10,
     ),
+    "lists": _against_etcd(Suite("`Range` over 10,000 values of 4 KB", LISTS, 10_000)),
+    "lists-large": _against_etcd(Suite("`Range` over 100,000 values of 4 KB", LISTS, 100_000)),
+    "etcd-loads": _against_etcd(Suite("etcd's benchmark", OTHERS)),
     "join": Group(
         _both(measurements.joining_node),
         [

@@ -178,8 +178,8 @@ def etcd_api(server: str, settings: Settings) -> Figures:
 
 def etcd_itself(server: str, settings: Settings) -> Figures:
     """Measures puts to etcd with its benchmark."""
-    with etcd.local_etcd(server) as endpoints:
-        return _etcd_puts(endpoints, settings)
+    with etcd.local_etcd(server) as servers:
+        return _etcd_puts(servers.endpoints, settings)
 
 
 def _etcd_puts(endpoints: Sequence[str], settings: Settings) -> Figures:
@@ -198,8 +198,8 @@ def quorate_reads(server: str, settings: Settings) -> Iterator[Callable[[], Figu
 @contextmanager
 def etcd_reads(server: str, settings: Settings) -> Iterator[Callable[[], Figures]]:
     """Starts etcd, and yields a turn of linearizable reads with its benchmark."""
-    with etcd.local_etcd(server) as endpoints:
-        yield _read_turn(endpoints, settings)
+    with etcd.local_etcd(server) as servers:
+        yield _read_turn(servers.endpoints, settings)
 
 
 def _read_turn(endpoints: Sequence[str], settings: Settings) -> Callable[[], Figures]:
