@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
 use quorate_storage::engine::{EngineError, Reclaim};
 use tokio::time::Instant;
 
@@ -96,7 +97,11 @@ impl RaftNode {
                 .disk_space
                 .has_defragmented
                 .store(true, Ordering::Relaxed);
-            inner.engine.reclaim_space(Reclaim::Everything).await
+            let reclaimed = inner.engine.reclaim_space(Reclaim::Everything).await;
+            // The caller may write next, so the leaders must learn of the space first.
+            inner.measure_space();
+            tokio::time::sleep(3 * HEARTBEAT_INTERVAL).await;
+            reclaimed
         });
         work.await.unwrap_or(Err(EngineError::Panicked))
     }
