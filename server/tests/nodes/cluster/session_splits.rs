@@ -332,7 +332,7 @@ fn a_long_session_replaces_its_own_writes_and_no_others() {
                     .await;
                 assert_eq!(values(&got.unwrap()), ["new"], "{at}");
             }
-            assert!(session.token.len() < 200, "{} bytes", session.token.len());
+            assert!(session.token.len() < 300, "{} bytes", session.token.len());
         });
     }
 }

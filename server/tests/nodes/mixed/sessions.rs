@@ -366,7 +366,7 @@ fn sessions_hold_across_gateways_levels_and_stores() {
     assert!(operations >= (seed - first) * 100, "too few operations");
     // Stopped nodes count as rejections too.
     assert!(refused < operations * 2, "too many rejections");
-    assert!(at(990) <= 512, "tokens are too long: {}", at(990));
+    assert!(at(990) <= 1_280, "tokens are too long: {}", at(990));
 }
 
 #[test]

@@ -201,7 +201,7 @@ fn a_stand_in_does_not_show_a_write_that_the_log_is_deciding() {
             let committed = keyspace.read(keyspace.leader, "k", "stale").await;
             assert!(shown.len() <= committed.len(), "turn {turn}");
         });
-        let (written, _) = tokio::join!(write, futures::future::join_all(reads));
+        let (written, _) = tokio::join!(write, join_all(reads));
         assert!(written.is_linearizable(), "{written:?}");
     });
 }

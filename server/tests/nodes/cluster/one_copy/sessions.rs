@@ -99,6 +99,8 @@ fn using_one_key_does_not_replace_unseen_values_of_another() {
         for key in ["changed", "unread", "read"] {
             keyspace.write(here, key, put("other"), first).await;
         }
+        // The context of a read then covers all three writes.
+        sleep(SETTLE).await;
         session.get(here, "read", first).await;
         session.put(here, "own", first).await.unwrap();
         for key in ["changed", "unread", "read", "own"] {
@@ -119,6 +121,8 @@ fn a_write_waits_for_reads_whose_keys_the_token_has_forgotten() {
     across_a_partition(async |keyspace, (here, first), (there, second)| {
         let mut session = Session::new(keyspace);
         keyspace.write(here, "0", put("other"), first).await;
+        keyspace.write(here, "39", put("other"), first).await;
+        sleep(SETTLE).await;
         for key in 0..40 {
             session.get(here, &key.to_string(), first).await;
         }
