@@ -17,6 +17,7 @@ use quorate_proto::internal::{CacheScan, CacheScanResult};
 use quorate_types::{NodeId, RangeId, Task, Timestamp};
 use tokio::time::Instant;
 
+use crate::eventual::cache_scan::SCAN_DURATION;
 use crate::gateway::{Gateway, WeakGateway};
 use crate::request::errors::GatewayError;
 use crate::routing::leader::AttemptError;
@@ -41,6 +42,8 @@ struct Measurement {
     /// The time that the ages refer to.
     now: Timestamp,
     bytes_by_age: BTreeMap<u64, u64>,
+/// The time that the latest scan took, without long waits.
+work: Duration,
 }
 
 type Measurements = BTreeMap<RangeId, Measurement>;
@@ -110,7 +113,9 @@ pub(crate) async fn run(gateway: WeakGateway) {
                 }
                 let started = Instant::now();
                 let measured = gateway.measure_all(ranges, &mut earlier).await;
-                scan_time += started.elapsed();
+                // Any further time was spent waiting for a failed node, which is no reason to pause.
+let work: Duration = measured.values().map(|it| it.work).sum();
+scan_time += started.elapsed().min(work);
                 gateway
                     .evict(
                         ranges,
@@ -168,18 +173,13 @@ impl Gateway {
             known_changes: earlier.as_ref().and_then(|it| it.changes),
             cutoff: None,
         };
-        let CacheScanResult {
-            changes,
-            bytes_by_age,
-            ..
-        } = self.scan_to_end(node, range.id, scan).await?;
+        let started = Instant::now();
+let (result, steps) = self.scan_to_end(node, range.id, scan).await?;
+let changes = result.changes;
         let unchanged = earlier.filter(|it| changes.is_some() && it.changes == changes);
-        Ok(unchanged.unwrap_or(Measurement {
-            node,
-            changes,
-            now,
-            bytes_by_age,
-        }))
+        let (now, bytes_by_age) = unchanged.map_or((now, result.bytes_by_age), |it| (it.now, it.bytes_by_age));
+let work = started.elapsed().min(SCAN_DURATION * steps);
+Ok(Measurement { node, changes, now, bytes_by_age, work })
     }
 
     /// Evicts keys if the measured ranges exceed `max_bytes` together.
@@ -214,22 +214,19 @@ impl Gateway {
             .await;
     }
 
-    /// Runs all steps of a scan on one node, and adds up their results.
+    /// Runs all steps of a scan on one node. Returns the sum of their results, and their number.
     async fn scan_to_end(
         &self,
         node: NodeId,
         range: RangeId,
         scan: CacheScan,
-    ) -> Result<CacheScanResult, GatewayError> {
-        let mut total = self.scan_step(node, range, scan).await?;
+    ) -> Result<(CacheScanResult, u32), GatewayError> { let (mut total, mut steps) = (self.scan_step(node, range, scan).await?, 1);
         while let Some(scan) = total.next.take() {
             let result = self.scan_step(node, range, scan).await?;
             for (age, bytes) in result.bytes_by_age {
                 *total.bytes_by_age.entry(age).or_default() += bytes;
             }
-            total.next = result.next;
-        }
-        Ok(total)
+            total.next = result.next; steps += 1; } Ok((total, steps))
     }
 
     async fn scan_step(

@@ -20,7 +20,7 @@ use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 
 /// A scan returns after the page with which it reaches this duration.
-const SCAN_DURATION: Duration = Duration::from_millis(200);
+pub(crate) const SCAN_DURATION: Duration = Duration::from_millis(200);
 /// Maximum number of keys read or deleted without yielding.
 const STEP_KEYS: usize = 256;
 const STEP_MAX_BYTES: usize = 1 << 20;

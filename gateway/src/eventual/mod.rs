@@ -2,7 +2,7 @@
 //! decodes causal contexts. Storage, replication and merging are in `quorate_eventual`.
 
 mod batch;
-mod cache_scan;
+pub(crate) mod cache_scan;
 pub(crate) mod converge;
 mod delete_prefix;
 pub(crate) mod key_view;
