@@ -42,8 +42,8 @@ struct Measurement {
     /// The time that the ages refer to.
     now: Timestamp,
     bytes_by_age: BTreeMap<u64, u64>,
-/// The time that the latest scan took, without long waits.
-work: Duration,
+    /// The time that the latest scan took, without long waits.
+    work: Duration,
 }
 
 type Measurements = BTreeMap<RangeId, Measurement>;
@@ -114,8 +114,8 @@ pub(crate) async fn run(gateway: WeakGateway) {
                 let started = Instant::now();
                 let measured = gateway.measure_all(ranges, &mut earlier).await;
                 // Any further time was spent waiting for a failed node, which is no reason to pause.
-let work: Duration = measured.values().map(|it| it.work).sum();
-scan_time += started.elapsed().min(work);
+                let work: Duration = measured.values().map(|it| it.work).sum();
+                scan_time += started.elapsed().min(work);
                 gateway
                     .evict(
                         ranges,
@@ -174,12 +174,19 @@ impl Gateway {
             cutoff: None,
         };
         let started = Instant::now();
-let (result, steps) = self.scan_to_end(node, range.id, scan).await?;
-let changes = result.changes;
+        let (result, steps) = self.scan_to_end(node, range.id, scan).await?;
+        let changes = result.changes;
         let unchanged = earlier.filter(|it| changes.is_some() && it.changes == changes);
-        let (now, bytes_by_age) = unchanged.map_or((now, result.bytes_by_age), |it| (it.now, it.bytes_by_age));
-let work = started.elapsed().min(SCAN_DURATION * steps);
-Ok(Measurement { node, changes, now, bytes_by_age, work })
+        let (now, bytes_by_age) =
+            unchanged.map_or((now, result.bytes_by_age), |it| (it.now, it.bytes_by_age));
+        let work = started.elapsed().min(SCAN_DURATION * steps);
+        Ok(Measurement {
+            node,
+            changes,
+            now,
+            bytes_by_age,
+            work,
+        })
     }
 
     /// Evicts keys if the measured ranges exceed `max_bytes` together.
@@ -220,13 +227,17 @@ Ok(Measurement { node, changes, now, bytes_by_age, work })
         node: NodeId,
         range: RangeId,
         scan: CacheScan,
-    ) -> Result<(CacheScanResult, u32), GatewayError> { let (mut total, mut steps) = (self.scan_step(node, range, scan).await?, 1);
+    ) -> Result<(CacheScanResult, u32), GatewayError> {
+        let (mut total, mut steps) = (self.scan_step(node, range, scan).await?, 1);
         while let Some(scan) = total.next.take() {
             let result = self.scan_step(node, range, scan).await?;
             for (age, bytes) in result.bytes_by_age {
                 *total.bytes_by_age.entry(age).or_default() += bytes;
             }
-            total.next = result.next; steps += 1; } Ok((total, steps))
+            total.next = result.next;
+            steps += 1;
+        }
+        Ok((total, steps))
     }
 
     async fn scan_step(

@@ -46,22 +46,30 @@ fn the_limit_and_the_order_apply_to_all_ranges_together() {
 
 #[test]
 fn scans_that_timed_out_do_not_delay_the_next_eviction() {
-with_cluster(98, |world| async move {
-let request = v1::CreateKeyspaceRequest {
-name: "cache".to_owned(),
-options: Some(v1::KeyspaceOptions { mode: "eventual".to_owned(), partitioning: "hash(16)".to_owned(), ..v1::KeyspaceOptions::default() }),
-evict_above_bytes: Some(MAX_BYTES),
-..v1::CreateKeyspaceRequest::default()
-};
-let created = world.gateways[0].create_keyspace(request, Instant::now() + TIMEOUT);
-created.await.unwrap();
-world.await_catalog("cache").await;
-for node in &world.nodes {
-world.network.lose_matching(node.node_id(), |body| matches!(body, Body::Transaction(_)), Duration::from_secs(4));
-}
-fill(&world, 0..150).await;
-assert!(keys(&world).await.len() as u64 <= MAX_BYTES / ROW_BYTES);
-});
+    with_cluster(98, |world| async move {
+        let request = v1::CreateKeyspaceRequest {
+            name: "cache".to_owned(),
+            options: Some(v1::KeyspaceOptions {
+                mode: "eventual".to_owned(),
+                partitioning: "hash(16)".to_owned(),
+                ..v1::KeyspaceOptions::default()
+            }),
+            evict_above_bytes: Some(MAX_BYTES),
+            ..v1::CreateKeyspaceRequest::default()
+        };
+        let created = world.gateways[0].create_keyspace(request, Instant::now() + TIMEOUT);
+        created.await.unwrap();
+        world.await_catalog("cache").await;
+        for node in &world.nodes {
+            world.network.lose_matching(
+                node.node_id(),
+                |body| matches!(body, Body::Transaction(_)),
+                Duration::from_secs(4),
+            );
+        }
+        fill(&world, 0..150).await;
+        assert!(keys(&world).await.len() as u64 <= MAX_BYTES / ROW_BYTES);
+    });
 }
 
 fn check_eviction(split_keys: &[&str]) {

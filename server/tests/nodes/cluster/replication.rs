@@ -298,6 +298,33 @@ fn dead_node_is_rebuilt_and_its_own_writes_return_with_it() {
 }
 
 #[test]
+fn delete_of_a_committed_value_is_replayed_from_its_only_copy() {
+    run_simulated(async {
+        let mut cluster = Cluster::bootstrap(3).await;
+        cluster
+            .network
+            .partition(&[node_id(0)], &[node_id(1), node_id(2)]);
+        let delete = Request::Delete(v1::DeleteRequest {
+            keyspace: "mixed".to_owned(),
+            key: "first".into(),
+            consistency: super::world::level("eventual:one"),
+            ..Default::default()
+        });
+        cluster
+            .node(0)
+            .serve(delete, TIMEOUT)
+            .await
+            .unwrap()
+            .unwrap();
+        cluster.stop(0);
+        cluster.network.heal();
+        cluster.start(0).await;
+        sleep(DETECTION_TIME * 5).await;
+        assert!(!cluster.has("mixed", "first", "linearizable").await);
+    });
+}
+
+#[test]
 fn lost_node_is_removed_without_a_spare() {
     run_simulated(async {
         let mut cluster = Cluster::bootstrap(4).await;
