@@ -291,11 +291,6 @@ impl WatchTask {
     /// Replaces a range that has split or merged with its successors.
     fn end_range(&mut self, index: usize) -> Result<(), GatewayError> {
         let range = self.ranges[index].range;
-        // Reported uncommitted writes are tracked by range ID, so the watch cannot continue. A client that
-        // reconnects receives everything that was committed since.
-        if self.spec.tentative && !self.spec.is_eventual {
-            return Err(GatewayError::RangeMoved { range });
-        }
         let mut successors = self.continue_in_successors(index);
         let is_waiting = |cursor: &RangeCursor| cursor.has_ended && !cursor.is_superseded;
         // The other parent of a merge may have no request in flight: its events wait for the first parent.
@@ -346,8 +341,16 @@ impl WatchTask {
                 .iter()
                 .filter(|successor| successor.position.is_none())
                 .count();
-            // Only a keyspace without a log gets here with such a position, and its ranges do not merge.
-            let (parent, position) = (self.ranges[index].range, self.tentative_positions[index]);
+            self.uncommitted.reassign(|key| {
+                let range = keyspace.route(key).0.id;
+                successors
+                    .iter()
+                    .any(|it| it.range == range)
+                    .then_some(range)
+            });
+            // Only ranges without a log inherit the window of tentative events, and they do not merge.
+            let position = self.tentative_positions[index].filter(|_| spec.is_eventual);
+            let parent = self.ranges[index].range;
             for successor in &successors {
                 self.tentative_positions.push(position);
                 if let Some(position) = position {

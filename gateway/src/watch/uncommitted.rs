@@ -10,12 +10,14 @@ use quorate_types::causal::{Actor, Dot, Dots};
 
 /// Maximum number of one watch's writes that are waiting for the log. Further tentative events are skipped.
 const WAITING_MAX: usize = 16_384;
+/// Maximum size of the keys of those writes.
+const WAITING_KEYS_MAX_BYTES: usize = 2 << 20;
 
 /// The state of one watch.
 #[derive(Debug, Default)]
 pub(super) struct UncommittedWrites {
-    /// Writes that were reported as tentative, and not yet as committed.
-    waiting: BTreeSet<(RangeId, Dot)>,
+    /// Writes that were reported as tentative, and not yet as committed, with their keys.
+    waiting: BTreeMap<(RangeId, Dot), Box<[u8]>>,
     /// Committed in one range, and not reported yet because another range has a write with the same dot.
     withheld: BTreeSet<Dot>,
     /// Deduplication state for ranges without a log.
@@ -41,12 +43,13 @@ impl UncommittedWrites {
     pub(super) fn has_waiting(&self, range: RangeId) -> bool {
         let first = (range, Dot::new(Actor::LOG, 0));
         let next = self.waiting.range(first..).next();
-        next.is_some_and(|(write_range, _)| *write_range == range)
+        next.is_some_and(|((write_range, _), _)| *write_range == range)
     }
 
     /// For a range with a log: removes the tentative events that were already reported or exceed the limit,
     /// and stops tracking the writes of committed events.
     pub(super) fn admit(&mut self, range: RangeId, events: &mut Vec<v1::WatchEvent>) {
+        let mut key_bytes: usize = self.waiting.values().map(|key| key.len()).sum();
         events.retain_mut(|event| {
             if event.state() != State::Tentative {
                 for dot in dots_of(event) {
@@ -56,12 +59,16 @@ impl UncommittedWrites {
             }
             let write_dots = dots_of(event).map(|dot| (range, dot));
             let new: Vec<_> = write_dots
-                .filter(|write_dot| !self.waiting.contains(write_dot))
+                .filter(|write_dot| !self.waiting.contains_key(write_dot))
                 .collect();
-            let fits = self.waiting.len() + new.len() <= WAITING_MAX;
+            let key = event.entry.as_ref().map_or(&[][..], |entry| &entry.key);
+            key_bytes += key.len() * new.len();
+            let fits = self.waiting.len() + new.len() <= WAITING_MAX
+                && key_bytes <= WAITING_KEYS_MAX_BYTES;
             self.skipped += u64::from(!fits);
             if fits {
-                self.waiting.extend(&new);
+                self.waiting
+                    .extend(new.iter().map(|write| (*write, Box::<[u8]>::from(key))));
                 event.dots = new.iter().map(|(_, dot)| dot.to_string()).collect();
             }
             fits && !new.is_empty()
@@ -71,7 +78,7 @@ impl UncommittedWrites {
     /// Returns the waiting writes that the log has now committed. The client gets dots without their range,
     /// so a dot is reported only once no range of the watch has a write waiting under it.
     pub(super) fn settle(&mut self, range: RangeId, committed: &Dots) -> Vec<String> {
-        self.waiting.retain(|(write_range, dot)| {
+        self.waiting.retain(|(write_range, dot), _| {
             let is_settled = *write_range == range && committed.contains(*dot);
             if is_settled {
                 self.withheld.insert(*dot);
@@ -79,10 +86,19 @@ impl UncommittedWrites {
             !is_settled
         });
         let mut settled = std::mem::take(&mut self.withheld);
-        for (_, dot) in &self.waiting {
+        for (_, dot) in self.waiting.keys() {
             self.withheld.extend(settled.take(dot));
         }
         settled.iter().map(ToString::to_string).collect()
+    }
+
+    /// Moves the waiting writes to the ranges that now commit them. `successor_of` returns the new range of a key,
+    /// if it has one.
+    pub(super) fn reassign(&mut self, successor_of: impl Fn(&[u8]) -> Option<RangeId>) {
+        let waiting = std::mem::take(&mut self.waiting).into_iter();
+        self.waiting = waiting
+            .map(|((range, dot), key)| ((successor_of(&key).unwrap_or(range), dot), key))
+            .collect();
     }
 
     /// Applies what was reported for a range without a log to one of its successors too.

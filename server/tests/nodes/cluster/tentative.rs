@@ -8,6 +8,8 @@ use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Resp
 use quorate_types::Reason;
 use tonic_types::StatusExt;
 
+use crate::cluster::merges::merge;
+use crate::cluster::splits::{KEYSPACE, await_settled, split};
 use crate::cluster::watches::{Watcher, start_watch, watch, watch_error};
 use crate::cluster::world::{TestCluster, eventually, level, put, with_cluster};
 
@@ -124,6 +126,52 @@ fn a_write_is_reported_when_visible_and_when_committed() {
         let mut again = start_watch(&world, leader, resumed).await;
         again.await_event(State::Committed, &put).await;
         assert!(again.events_in(State::Tentative).is_empty());
+    });
+}
+
+#[test]
+fn a_watch_continues_through_a_split_and_a_merge() {
+    with_cluster(97, |world| async move {
+        world.create(KEYSPACE, v1::KeyspaceOptions::default()).await;
+        world.await_filled(KEYSPACE).await;
+        let node = world
+            .replicas(KEYSPACE, "a")
+            .0
+            .into_iter()
+            .find(|it| *it > 1)
+            .unwrap();
+        let mut watcher = start_watch(&world, node, tentative(KEYSPACE, "")).await;
+        world.isolate(node);
+        let kept = put_at(&world, node, KEYSPACE, "a", "kept").await;
+        let replaced = put_at(&world, node, KEYSPACE, "z", "old").await;
+        let deleted = delete_at(&world, node, KEYSPACE, "z").await;
+        watcher.await_event(State::Tentative, &deleted).await;
+        split(&world, KEYSPACE, "m").await;
+        world.network.heal();
+        watcher.await_event(State::Committed, &kept).await;
+        let has_outcome = |watcher: &Watcher, dot| {
+            watcher.settled.contains(dot)
+                || watcher
+                    .events_in(State::Committed)
+                    .iter()
+                    .any(|it| it.dots.contains(dot))
+        };
+        for _ in 0..100 {
+            if has_outcome(&watcher, &replaced) && has_outcome(&watcher, &deleted) {
+                break;
+            }
+            watcher.receive().await;
+        }
+        assert!(has_outcome(&watcher, &replaced) && has_outcome(&watcher, &deleted));
+
+        merge(&world, "m").await;
+        await_settled(&world).await;
+        let revision = world.put(0, KEYSPACE, "b", "merged").await.revision;
+        watcher.events_until(revision).await;
+        let later = put_at(&world, node, KEYSPACE, "z", "later").await;
+        watcher.await_event(State::Tentative, &later).await;
+        watcher.await_event(State::Committed, &later).await;
+        assert_eq!(watcher.events_in(State::Tentative).len(), 4);
     });
 }
 
