@@ -205,7 +205,7 @@ async fn json_lines_preserve_siblings_and_ttls() {
     cluster.expect(0, &strong).await;
     let lines = cluster.dir().join("mixed.jsonl");
     let import = ["import", lines.to_str().unwrap(), "--keyspace", "strong"];
-    let refused = cluster.expect(1, &import).await;
+    let refused = cluster.expect(6, &import).await;
     assert!(
         refused.stderr.contains("siblings: keyspace strong"),
         "{refused:?}"

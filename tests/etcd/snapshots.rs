@@ -245,11 +245,7 @@ async fn follow_until_switch(source: Server) {
             "import",
             "--from-etcd",
             // The first member is down.
-            &format!(
-                "{},http://{}",
-                crate::harness::free_address(),
-                source.endpoints[0]
-            ),
+            &format!("{},{}", crate::harness::free_address(), source.endpoints[0]),
             "--switch-after",
             "1m",
         ],
