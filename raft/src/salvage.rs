@@ -20,8 +20,8 @@ use crate::PageQuery;
 use crate::consensus::state_machine::{AppliedState, RangeMachine, SharedState};
 use crate::consensus::types::{CommandBytes, Entry, decode_entry, log_id};
 use crate::machine::transactions::{Attempt, Verdict};
+use crate::node::catalog::COPY_FILE;
 use crate::node::checksummed_file;
-use crate::node::reconcile::COPY_FILE;
 
 /// Maximum bytes of entries applied per batch.
 const REPLAY_BYTES_MAX: u64 = 4 << 20;

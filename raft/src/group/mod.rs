@@ -22,6 +22,8 @@ pub(crate) mod quota_claims;
 pub(crate) mod read_index;
 pub(crate) mod read_lease;
 pub(crate) mod rebalance_state;
+mod replace_voter;
+pub(crate) mod report;
 pub(crate) mod reservations;
 mod revision_time;
 pub(crate) mod space_gate;

@@ -1,14 +1,16 @@
 //! A group's in-memory state for moves, splits, merges and leader placement. `node::rebalance` drives them.
 //! None of this is persisted: a new leader recovers the progress from the catalog and the log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
-use quorate_types::NodeId;
+use openraft::async_runtime::WatchReceiver;
+use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
+use crate::consensus::types::log_id_term;
 use crate::group::Group;
 
 /// A leader's state for its range's move.
@@ -296,6 +298,36 @@ impl Group {
             let count = counts.by_node.entry(node).or_default();
             *count = count.saturating_add(1);
         }
+    }
+
+    /// If the range has ended in a merge, returns its neighbour and the merged range.
+    pub fn merge_result(&self) -> Option<(RangeId, RangeId)> {
+        let machine = self.shared.machine.lock();
+        let end = machine.ended()?;
+        let neighbour = end.joined.iter().find(|id| **id != self.range.0)?;
+        Some((RangeId(*neighbour), RangeId(end.heirs.first()?.range)))
+    }
+
+    /// Whether this leader has committed an entry in its own term, which proves that a majority has the
+    /// range.
+    pub(crate) fn has_own_entry(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let applied = metrics.last_applied.as_ref();
+        applied.is_some_and(|id| log_id_term(id) == metrics.current_term && id.index > 0)
+    }
+
+    /// Whether all voters have the entry at `index`.
+    pub(crate) fn all_have_index(&self, index: u64, voters: &BTreeSet<u64>) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let Some(replication) = &metrics.replication else {
+            return false;
+        };
+        voters.iter().filter(|id| **id != self.id).all(|id| {
+            let matched = replication.get(id).and_then(Option::as_ref);
+            matched.is_some_and(|matched| matched.index >= index)
+        })
     }
 }
 

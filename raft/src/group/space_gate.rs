@@ -143,6 +143,17 @@ impl SpaceGate {
             tokio::time::sleep_until(due).await;
         }
     }
+
+    /// See [`crate::RaftNode::headroom_bytes`].
+    pub(crate) fn headroom_bytes(&self, node: NodeId) -> u64 {
+        let report = self.report(node);
+        report.map_or(u64::MAX, |it| it.headroom_bytes)
+    }
+
+    /// See [`crate::RaftNode::is_disk_full`].
+    pub(crate) fn is_disk_full(&self, node: NodeId) -> bool {
+        self.headroom_bytes(node) == 0
+    }
 }
 
 impl Group {

@@ -17,8 +17,8 @@ use quorate_proto::internal::Disk;
 use quorate_types::{NodeId, chain};
 use tokio::time::Instant;
 
+use crate::node::catalog_updater::UPDATE_ATTEMPT_TIMEOUT;
 use crate::node::disks::{DiskFault, MemberStatus, check_disk};
-use crate::node::reconcile::UPDATE_ATTEMPT_TIMEOUT;
 use crate::node::{Inner, StartError};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -131,10 +131,10 @@ impl Inner {
     pub(crate) async fn bootstrap_or_join(self: &Arc<Self>) {
         let mut last_logged = Instant::now();
         let mut pause = LOG_AFTER;
-        let mut before = self.catalog.borrow().clone();
+        let mut before = self.catalog.current();
         while !self.is_member() {
-            let view = self.catalog.borrow().clone();
-            self.update_peers(&before, &view);
+            let view = self.catalog.current();
+            self.peers.update_addresses(&before, &view);
             before = view.clone();
             if let Err(error) = self.try_bootstrap_or_join(&view).await {
                 tracing::error!(error = %chain(&error), "failed to join the cluster");
@@ -179,7 +179,7 @@ impl Inner {
 
     /// Fetches the catalog for a joining node, which knows only peer addresses.
     async fn fetch_catalog(&self) {
-        let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
         // The first node contacted has no connection back yet. It dials this node and sends a heartbeat,
         // which may deliver the catalog before the response does.
         let mut known = self.catalog.subscribe();
@@ -188,11 +188,11 @@ impl Inner {
             let _ = known.wait_for(|catalog| catalog.epoch() > 0).await;
         };
         let fetched = tokio::select! {
-            catalog = self.fetch_latest_catalog(None, 0, deadline) => catalog,
+            catalog = self.updater.fetch_latest_catalog(None, 0, deadline) => catalog,
             () = catalog_received => None,
         };
         if let Some(catalog) = fetched.filter(|catalog| catalog.epoch > 0) {
-            self.adopt_catalog(catalog);
+            self.catalog.adopt(catalog);
         }
     }
 
@@ -215,7 +215,7 @@ impl Inner {
             if self.started_at.elapsed() >= FETCH_CATALOG_AFTER {
                 // An existing cluster may be looking for this node at a different address.
                 let _ = tokio::time::timeout(
-                    self.scaled_timeout(FETCH_CATALOG_TIMEOUT),
+                    self.peers.scaled_timeout(FETCH_CATALOG_TIMEOUT),
                     self.fetch_catalog(),
                 )
                 .await;
@@ -259,12 +259,12 @@ impl Inner {
 
     /// The disk of a peer that is new, or that has bootstrapped the cluster together with this node.
     fn new_peer_disk(&self, peer: NodeId) -> Option<Disk> {
-        let state = *self.inbound.peers.lock().get(&peer)?;
+        let state = self.peers.state(peer)?;
         let own = self.disks.own();
         let knows_this = state.recorded_disk.is_some_and(|met| met.id == own.id);
         // The first release does not report its disk.
         let is_new = state.disk.id == 0 || !state.member || knows_this;
-        let is_new = is_new && state.catalog_epoch == 0 && self.inbound.is_alive(peer);
+        let is_new = is_new && state.catalog_epoch == 0 && self.peers.is_alive(peer);
         is_new.then_some(state.disk)
     }
 
@@ -284,11 +284,11 @@ impl Inner {
             self.disks.set_added(disk.added);
             return self.become_member().await;
         }
-        let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
         let nothing = || CatalogError::Refused("the disk cannot be registered yet".to_string());
         let me = &self.options.node;
         let change = |base: &wire::Catalog| with_next_disk(base, me, &own).ok_or_else(nothing);
-        if let Err(error) = self.update_catalog(deadline, change).await {
+        if let Err(error) = self.updater.update_catalog(deadline, change).await {
             tracing::debug!(%error, "failed to register replacement disk");
             tokio::time::sleep(RETRY_PAUSE).await;
         }
@@ -298,14 +298,14 @@ impl Inner {
     /// Registers this node's address and disk in the catalog if necessary. Returns whether they are
     /// registered.
     pub(crate) async fn register(&self) -> bool {
-        let view = self.catalog.borrow().clone();
+        let view = self.catalog.current();
         let (me, own, member) = (&self.options.node, self.disks.own(), self.is_member());
         if view.epoch() == 0 || with_member(view.wire(), me, &own, member).is_err() {
             return view.epoch() > 0;
         }
-        let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
         let change = |base: &wire::Catalog| with_member(base, me, &own, member);
-        let registered = self.update_catalog(deadline, change).await;
+        let registered = self.updater.update_catalog(deadline, change).await;
         if let Err(error) = &registered {
             tracing::debug!(%error, "failed to register this node");
         }
@@ -323,8 +323,11 @@ impl Inner {
         if !is_old || self.catalog.borrow().cluster_version() < DISKS_VERSION {
             return false;
         }
-        let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-        self.fetch_latest_catalog(None, 0, deadline).await.is_some()
+        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+        self.updater
+            .fetch_latest_catalog(None, 0, deadline)
+            .await
+            .is_some()
     }
 
     /// Bars this node if the catalog's record of its disk does not match the actual disk.

@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 
 use prost::Message;
-use quorate_storage::disk::Disk;
+use quorate_storage::disk::{Disk, run_in_background};
 
 /// The protobuf tag of field 2047, a fixed 32-bit value.
 const CHECKSUM_TAG: [u8; 2] = [0xfd, 0x7f];
@@ -53,6 +53,16 @@ pub(crate) fn read<M: Message + Default>(disk: &dyn Disk, path: &Path) -> io::Re
             Ok(None)
         }
     }
+}
+
+/// Runs a blocking `write` on a thread named `name`, and returns its result.
+pub(crate) async fn write_in_background(
+    disk: &dyn Disk,
+    name: &str,
+    write: impl FnOnce() -> io::Result<()> + Send + 'static,
+) -> io::Result<()> {
+    let written = run_in_background(disk, name, write).await?;
+    written.unwrap_or_else(|| Err(io::Error::other("the writer thread panicked")))
 }
 
 #[cfg(test)]

@@ -69,12 +69,12 @@ pub(super) struct ClockMonitor {
 
 impl ClockMonitor {
     pub(super) fn check(&mut self, node: &Inner) {
-        let catalog = node.catalog.borrow().clone();
+        let catalog = node.catalog.current();
         let may_lead = catalog.cluster_version() >= REVISION_LEAD_VERSION;
         node.clock.allow_lead(may_lead);
-        let mut peers = node.peers();
+        let mut peers = node.peers.ids();
         // The last readings of stopped, drained nodes must not outvote the others.
-        peers.retain(|peer| node.inbound.is_alive(*peer) || !catalog.is_drained(*peer));
+        peers.retain(|peer| node.peers.is_alive(*peer) || !catalog.is_drained(*peer));
         let verdict = node.clock.refresh(&peers);
         let lead = node.clock.revision_lead();
         metrics::gauge!("quorate_clock_offset_seconds").set(-verdict.to_median as f64 / 1e6);

@@ -101,7 +101,7 @@ impl Inner {
         let mut last = RangeId(0);
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let led = self.all_groups().into_iter().filter(|g| g.is_leader());
+            let led = self.groups.all().into_iter().filter(|g| g.is_leader());
             let led: BTreeMap<RangeId, Arc<Group>> = led.map(|g| (g.range, g)).collect();
             // Drop the state of ranges that are no longer led here. Their new leaders run their own checks.
             passes.retain(|range, _| led.contains_key(range));
@@ -129,7 +129,7 @@ impl Inner {
             };
             last = *range;
             // A restore in progress still writes to past revisions.
-            let view = self.catalog.borrow().clone();
+            let view = self.catalog.current();
             let is_closed = view
                 .range(*range)
                 .is_some_and(|(keyspace, _)| keyspace.is_closed());
@@ -156,7 +156,7 @@ impl Inner {
             revision: at.0,
         };
         let others = group.raft.voter_ids().map(node_of);
-        let others = others.filter(|node| *node != self.node && self.inbound.is_alive(*node));
+        let others = others.filter(|node| *node != self.node && self.peers.is_alive(*node));
         let requests = others.map(|node| self.request_hash(node, slice.clone()));
         let responses = futures::future::join_all(requests).await;
         let mut hashes: Vec<(NodeId, Bytes)> = responses.into_iter().flatten().collect();
@@ -197,7 +197,7 @@ impl Inner {
 
     /// Hashes a slice on this replica. Returns an empty hash if that is not possible now.
     pub(crate) async fn serve_hash(&self, slice: &wire::Slice) -> Bytes {
-        let Some(group) = self.group(RangeId(slice.range)) else {
+        let Some(group) = self.groups.get(RangeId(slice.range)) else {
             return Bytes::new();
         };
         let at = Revision(slice.revision);

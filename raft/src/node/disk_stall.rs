@@ -6,7 +6,6 @@
 //! queue in memory without limit. A disk that is bypassed for lack of space counts as slow.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
@@ -28,13 +27,6 @@ const STALLED_AFTER: Duration = Duration::from_secs(3);
 const RECOVERED_AFTER: Duration = Duration::from_secs(2);
 /// Maximum time for one round of leadership transfers.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The latest result of the [`Detector`].
-#[derive(Debug, Default)]
-pub(crate) struct DiskHealth {
-    is_slow: AtomicBool,
-    is_stalled: AtomicBool,
-}
 
 /// Classifies a disk from samples of the WAL's progress, one per [`HEARTBEAT_INTERVAL`]. It counts samples
 /// instead of reading a clock, so a pause of the whole process is not taken for a stall.
@@ -77,9 +69,7 @@ impl Inner {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             detector.sample(self.log.progress());
             let (is_slow, is_stalled) = (detector.is_slow(), detector.is_stalled());
-            let health = &self.disk_health;
-            health.is_slow.store(is_slow, Ordering::Relaxed);
-            health.is_stalled.store(is_stalled, Ordering::Relaxed);
+            self.disk_health.set_progress(is_slow, is_stalled);
             if is_stalled {
                 let text = format!(
                     "the disk of node {} is stalled: a WAL sync has taken more than {} s",
@@ -97,11 +87,13 @@ impl Inner {
     pub(crate) async fn shed_leadership(self: Arc<Self>) {
         loop {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-            let mut nodes = self.peers().into_iter().chain([self.node]);
-            if !self.is_disk_full(self.node) && !nodes.any(|node| self.is_disk_slow(node)) {
+            let mut nodes = self.peers.ids().into_iter().chain([self.node]);
+            if !self.throttle.space.is_disk_full(self.node)
+                && !nodes.any(|node| self.peers.is_disk_slow(node))
+            {
                 continue;
             }
-            let mut led = self.all_groups();
+            let mut led = self.groups.all();
             led.retain(|group| {
                 !group.is_quiesced()
                     && group.is_leader()
@@ -111,12 +103,12 @@ impl Inner {
                         .voter_ids()
                         .map(node_of)
                         .filter(|node| *node != self.node)
-                        .any(|node| self.is_healthy(node) && self.can_lead(group, node))
+                        .any(|node| self.peers.is_healthy(node) && self.peers.can_lead(group, node))
             });
             let deadline = Instant::now() + TRANSFER_TIMEOUT;
             let transfers = led
                 .iter()
-                .map(|it| self.transfer_group_leadership(it, deadline));
+                .map(|it| self.rebalancer.transfer_group_leadership(it, deadline));
             futures::future::join_all(transfers).await;
         }
     }
@@ -125,31 +117,14 @@ impl Inner {
     /// through its followers, but cannot flush and would run out of memory. A leader whose quorum depends on a
     /// slow disk cannot commit, and check-quorum does not depose it.
     fn is_held_up(&self, group: &Group) -> bool {
-        let is_affected =
-            self.is_disk_slow(self.node) || group.is_quorum(|node| self.is_connected_to(node));
-        self.is_disk_stalled()
+        let is_affected = self.peers.is_disk_slow(self.node)
+            || group.is_quorum(|node| self.peers.is_connected_to(node));
+        self.disk_health.is_stalled()
             || self
                 .throttle
                 .space
                 .bypasses(self.node, &group.voter_nodes())
-            || is_affected && !group.is_quorum(|node| self.is_healthy(node))
-    }
-
-    /// Whether the disk of `node`, which may be this node, is slow or stalled.
-    pub(crate) fn is_disk_slow(&self, node: NodeId) -> bool {
-        if node == self.node {
-            self.disk_health.is_slow.load(Ordering::Relaxed) || self.disk_space.is_bypassed()
-        } else if let Some(route) = self.inbound.routes.get(node) {
-            route.is_disk_slow
-        } else {
-            // The report of a peer that has fallen silent may be outdated.
-            self.inbound.reports.is_disk_slow(node) && self.inbound.is_alive(node)
-        }
-    }
-
-    /// Whether this node's disk is stalled.
-    pub(crate) fn is_disk_stalled(&self) -> bool {
-        self.disk_health.is_stalled.load(Ordering::Relaxed)
+            || is_affected && !group.is_quorum(|node| self.peers.is_healthy(node))
     }
 }
 
@@ -157,12 +132,12 @@ impl RaftNode {
     /// Whether the disk of `node`, which may be this node, is slow or stalled. Requests should
     /// prefer other nodes.
     pub fn is_disk_slow(&self, node: NodeId) -> bool {
-        self.inner.is_disk_slow(node)
+        self.inner.peers.is_disk_slow(node)
     }
 
     /// Whether this node's disk is stalled. Its replicas no longer follow their leaders.
     pub fn is_disk_stalled(&self) -> bool {
-        self.inner.is_disk_stalled()
+        self.inner.disk_health.is_stalled()
     }
 }
 

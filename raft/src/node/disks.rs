@@ -23,6 +23,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
+use crate::node::catalog::is_other_cluster;
 use crate::node::{Inner, RaftNode, StartError, checksummed_file};
 
 /// The log group that stores the disk ID, encoded as a vote: `term` is the ID, `node` is the number of
@@ -266,11 +267,6 @@ impl Disks {
     }
 }
 
-/// Whether two cluster IDs are both known and differ.
-pub(crate) fn is_other_cluster(one: u64, other: u64) -> bool {
-    one != 0 && other != 0 && one != other
-}
-
 impl Inner {
     /// Loads or creates the disk ID, and loads the records of peer disks.
     pub(crate) async fn load_disks(&self) -> Result<(), StartError> {
@@ -288,7 +284,7 @@ impl Inner {
             id: vote.term,
             added: u32::try_from(vote.node).unwrap_or(u32::MAX),
             reached: found,
-            started: self.incarnation,
+            started: self.peers.incarnation(),
         };
         if is_new {
             self.save_disk(vote.committed).await?;
@@ -353,9 +349,8 @@ impl Inner {
 
     /// Builds this node's heartbeat for a peer.
     pub(crate) fn heartbeat_for(&self, peer: NodeId) -> wire::NodeBeat {
-        let catalog = self.catalog.borrow().clone();
+        let catalog = self.catalog.current();
         wire::NodeBeat {
-            started: self.incarnation,
             catalog_epoch: catalog.epoch(),
             version: CLUSTER_VERSION.0,
             disk: Some(self.disks.own()),
@@ -363,14 +358,9 @@ impl Inner {
             member: self.is_member(),
             met: self.disks.peer_disk(peer),
             cluster: catalog.cluster_id(),
-            leads: self.leader_count.load(Ordering::Relaxed),
-            unheard: self.unheard_peers(),
-            unheard_by: self.inbound.reports.peers_not_hearing(self.node),
-            routes: self.routes_for(peer),
-            stalled_ranges: self.stalled_ranges.lock().clone(),
-            is_disk_slow: self.is_disk_slow(self.node),
+            leads: self.rebalancer.leader_count(),
             space: self.disk_space.report(),
-            ..self.heartbeat_timing(peer)
+            ..self.peers.heartbeat_to(peer)
         }
     }
 
@@ -398,7 +388,7 @@ impl Inner {
         let cluster = self.catalog.borrow().cluster_id();
         if is_other_cluster(cluster, heartbeat.cluster) {
             self.disks.bar_peer(from, DiskFault::OtherCluster);
-            let all = (self.peers().len() + 1).max(self.options.bootstrap.len());
+            let all = (self.peers.ids().len() + 1).max(self.options.bootstrap.len());
             if self.disks.foreign_peers() * 2 > all {
                 self.bar(DiskFault::OtherCluster);
             }
@@ -436,7 +426,7 @@ impl Inner {
         }
         tracing::error!("this node neither votes nor serves: {fault}");
         self.set_member_status(member_status);
-        for (range, group) in std::mem::take(&mut *self.groups.write()) {
+        for (range, group) in self.groups.remove_all() {
             tokio::spawn(async move {
                 if let Err(error) = group.raft.shutdown().await {
                     tracing::warn!(%range, %error, "failed to shut down barred replica");

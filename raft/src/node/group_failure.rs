@@ -31,7 +31,7 @@ pub struct GroupFailed {
 impl Inner {
     /// Takes a replica out of service until the node restarts. Its log and data are kept.
     pub(crate) fn stop_replica(&self, range: RangeId, contradiction: LogConflict) {
-        let Some(group) = self.groups.write().remove(&range) else {
+        let Some(group) = self.groups.remove(range) else {
             return;
         };
         let text = format!("the replica of range {range} has stopped: {contradiction}");
@@ -47,7 +47,7 @@ impl Inner {
         if self.failed.borrow().is_some() {
             return;
         }
-        for group in self.all_groups() {
+        for group in self.groups.all() {
             let mut metrics = group.raft.metrics();
             drop(metrics.borrow_and_update());
             // A core that panics records no error. It only closes the channel.

@@ -87,26 +87,24 @@ impl Inner {
     /// Runs the liveness checks on the `active` groups, and updates the alarms of this module.
     pub(crate) fn check_health(&self, active: &[Arc<Group>]) {
         for group in active {
-            group.check_quorum(|node| self.is_connected_to(node));
+            group.check_quorum(|node| self.peers.is_connected_to(node));
             group.check_transfer();
-            let lacks_quorum = |leader| match self.inbound.routes.get(leader) {
+            let lacks_quorum = |leader| match self.peers.relayed_route(leader) {
                 Some(route) => !group.is_quorum(|voter| !route.disconnected.contains(&voter.0)),
-                None => !self.keeps_quorum(group, leader),
+                None => !self.peers.keeps_quorum(group, leader),
             };
             group.check_progress(group.leader().is_some_and(lacks_quorum));
         }
         let reported = active.iter().filter(|group| {
-            group.is_stalled() && group.is_quorum(|node| self.is_connected_to(node))
+            group.is_stalled() && group.is_quorum(|node| self.peers.is_connected_to(node))
         });
-        *self.stalled_ranges.lock() = reported
-            .take(REPORTED_RANGES_MAX)
-            .map(|it| it.range.0)
-            .collect();
+        let reported = reported.take(REPORTED_RANGES_MAX).map(|it| it.range.0);
+        self.peers.set_stalled_ranges(reported.collect());
         // Unreachable nodes and stalled disks are already reported as such.
         let mut stalled = active.iter().filter(|group| {
             group.stalled_for() >= RANGE_ALARM_AFTER
-                && !self.is_disk_slow(self.node)
-                && group.is_quorum(|node| self.is_healthy(node))
+                && !self.peers.is_disk_slow(self.node)
+                && group.is_quorum(|node| self.peers.is_healthy(node))
         });
         let stalled = stalled
             .next()
@@ -122,8 +120,8 @@ impl Inner {
             tracing::debug!(%range, %error, "{task} failed");
         }
         let lacks_quorum = || {
-            let group = self.group(range);
-            group.is_some_and(|group| !group.is_quorum(|node| self.is_healthy(node)))
+            let group = self.groups.get(range);
+            group.is_some_and(|group| !group.is_quorum(|node| self.peers.is_healthy(node)))
         };
         let error = error.filter(|_| !lacks_quorum());
         self.task_failures.record(task, range, error);

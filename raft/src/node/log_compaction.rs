@@ -44,15 +44,16 @@ impl Inner {
     pub(super) fn log_size(&self) -> LogSize {
         let budget = self.log_budget_bytes();
         let live_bytes = || -> u64 {
-            let groups = self.groups_where(|_, _| true).into_iter();
+            let groups = self.groups.matching(|_, _| true).into_iter();
             let logs = groups.filter(|group| !group.has_ended());
             let logs = logs.map(|group| self.log.group(group.range.0));
             logs.map(|log| log.bytes_between(0, u64::MAX)).sum()
         };
-        let is_up = |peer| self.inbound.is_stably_connected(peer);
+        let is_up = |peer| self.peers.is_stably_connected(peer);
         // The first condition avoids a scan of all groups.
         if self.log.stats().segments * self.log.options().large_segment_bytes > budget
-            && (self.is_disk_full(self.node) || self.peers().into_iter().all(is_up))
+            && (self.throttle.space.is_disk_full(self.node)
+                || self.peers.ids().into_iter().all(is_up))
             && live_bytes() > budget
         {
             LogSize::OverBudget
@@ -72,7 +73,8 @@ impl Inner {
         let flushed_bytes = log.bytes_between(0, durable);
         let must_halve = size == LogSize::OverBudget
             && flushed_bytes > self.log_budget_bytes() / BUDGET_SHARE_DIVISOR
-            && (self.is_disk_full(self.node) || !has_follower_behind_log(group, &log));
+            && (self.throttle.space.is_disk_full(self.node)
+                || !has_follower_behind_log(group, &log));
         let retained_bytes = if must_halve {
             self.options.retained_bytes.min(flushed_bytes / 2)
         } else if flushed_bytes >= self.options.purge_bytes
@@ -106,7 +108,7 @@ impl Inner {
         let metrics = group.raft.metrics();
         let metrics = metrics.borrow_watched();
         let followers = metrics.replication.iter().flatten();
-        let live = followers.filter(|(id, _)| self.inbound.is_alive(node_of(**id)));
+        let live = followers.filter(|(id, _)| self.peers.is_alive(node_of(**id)));
         let matched = live.map(|(_, upto)| upto.as_ref().map_or(0, |id| id.index));
         matched
             .filter(|upto| *upto >= oldest_retained)

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
-use quorate_cluster::replica_ids::node_of;
 use quorate_cluster::transport::Class;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
@@ -16,7 +15,6 @@ use quorate_proto::internal::{Command, Expire, command};
 use quorate_types::{ExpiryClock, NodeId, RangeId, Revision, Task};
 use tokio::time::Instant;
 
-use crate::consensus::pace;
 use crate::group::Group;
 use crate::group::expired_values::IndexSweep;
 use crate::node::Inner;
@@ -26,13 +24,6 @@ use crate::node::write_pauses::WritePauses;
 
 /// Heartbeats between updates of the peer gauges.
 const HEARTBEATS_PER_GAUGE_UPDATE: u64 = 10;
-/// The gauges that have a series for each peer.
-const PEER_GAUGES: [&str; 4] = [
-    "quorate_peer_phi",
-    "quorate_peer_reachable",
-    "quorate_peer_round_trip_seconds",
-    "quorate_peer_steady",
-];
 /// Missed heartbeats after which a peer is logged as unreachable.
 const HEARTBEATS_BEFORE_WARNING: u64 = 20;
 /// Interval between checks of the lease timers.
@@ -86,9 +77,9 @@ impl Inner {
         let mut clock_monitor = ClockMonitor::default();
         let mut gauged_peers = Vec::new();
         loop {
-            let peers = self.peers();
+            let peers = self.peers.ids();
             clock_monitor.check(&self);
-            self.update_routes(&peers);
+            self.peers.update_routes(&peers);
             for peer in peers {
                 let heartbeat = self.heartbeat_for(peer);
                 // Send errors are ignored: the failure detector notices unreachable peers.
@@ -98,12 +89,12 @@ impl Inner {
                 self.track_missed_heartbeats(peer, missed_heartbeats.entry(peer).or_default());
             }
             // A quiesced group runs no timers. Its pace is updated at the first heartbeat after it wakes.
-            let awake = self.groups_where(|_, group| !group.is_quiesced());
-            self.update_paces(&awake);
+            let awake = self.groups.matching(|_, group| !group.is_quiesced());
+            self.peers.update_paces(&awake);
             self.check_health(&awake);
-            self.update_distances();
+            self.peers.update_distances();
             if heartbeats.is_multiple_of(HEARTBEATS_PER_GAUGE_UPDATE) {
-                self.update_peer_gauges(&mut gauged_peers);
+                self.peers.update_gauges(&mut gauged_peers);
             }
             heartbeats += 1;
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
@@ -112,7 +103,7 @@ impl Inner {
 
     /// Counts a peer's missed heartbeats, wakes its followers at the first, and logs a longer outage.
     fn track_missed_heartbeats(&self, peer: NodeId, heartbeats: &mut u64) {
-        if self.is_connected_to(peer) {
+        if self.peers.is_connected_to(peer) {
             if std::mem::take(heartbeats) >= HEARTBEATS_BEFORE_WARNING {
                 tracing::info!("node {peer} is reachable again");
             }
@@ -126,120 +117,9 @@ impl Inner {
         }
     }
 
-    /// Updates peer distances from the measured round-trip times.
-    fn update_distances(&self) {
-        let view = self.catalog.borrow().clone();
-        let round_trip = |peer| self.inbound.round_trip(peer);
-        self.distances.update(&view, self.node, round_trip);
-    }
-
-    /// Updates each group's pace from the round-trip times to its voters and the number of active groups.
-    fn update_paces(&self, awake: &[Arc<Group>]) {
-        let peers = self.peers().into_iter();
-        let farthest = peers.filter_map(|peer| self.inbound.round_trip(peer)).max();
-        let micros = u64::try_from(farthest.unwrap_or_default().as_micros()).unwrap_or(u64::MAX);
-        self.inbound.farthest.store(micros, Ordering::Relaxed);
-        let active_groups = awake.len();
-        for group in awake {
-            let stretch = group.pace.stretch_under_load();
-            self.update_pace(group, active_groups);
-            // openraft rechecks a deadline when it is reached, so only an earlier one needs a notification.
-            if group.pace.stretch_under_load() < stretch {
-                group.update_election_timer();
-            }
-        }
-    }
-
-    fn update_pace(&self, group: &Group, active_groups: usize) {
-        let is_alive = |leader| {
-            leader == self.node
-                || self.inbound.is_alive_without_restart(leader) && self.keeps_quorum(group, leader)
-        };
-        let has_leader = group.leader().is_some_and(is_alive);
-        group
-            .pace
-            .set_active_groups(if has_leader { active_groups } else { 0 });
-        let voters = group.raft.voter_ids().map(node_of);
-        let others: Vec<_> = voters.filter(|id| *id != self.node).collect();
-        let known = others.iter().filter_map(|id| self.inbound.round_trip(*id));
-        if known.count() == 0 {
-            // Nothing is measured yet: keep the generous initial timeouts.
-            return;
-        }
-        let measured = |id: &NodeId| self.inbound.round_trip(*id).unwrap_or_default();
-        // An unreachable voter counts as the farthest reachable one. Its own round-trip time is no longer
-        // measured, so a past delay would stretch timeouts for as long as the partition lasts.
-        let alive = others.iter().filter(|id| self.inbound.is_alive(**id));
-        let mut awaited: Vec<Duration> = alive.map(measured).collect();
-        let farthest_alive = awaited.iter().copied().max().unwrap_or_default();
-        awaited.resize(others.len(), farthest_alive);
-        let majority = pace::nearest_majority(awaited);
-        let heartbeat = Duration::from_millis(self.options.heartbeat_ms);
-        group.pace.update(majority, farthest_alive, heartbeat);
-    }
-
-    /// Updates the gauges of the peers that are expected to run, and lists them in `gauged`. The exporter
-    /// cannot delete a series, so those of other peers become NaN, which matches no alert.
-    fn update_peer_gauges(&self, gauged: &mut Vec<NodeId>) {
-        let view = self.catalog.borrow().clone();
-        let mut peers = self.peers();
-        peers.retain(|peer| self.is_connected_to(*peer) || !view.is_drained(*peer));
-        for gone in gauged.iter().filter(|peer| !peers.contains(peer)) {
-            for name in PEER_GAUGES {
-                metrics::gauge!(name, "peer" => gone.to_string()).set(f64::NAN);
-            }
-        }
-        gauged.clone_from(&peers);
-        for peer in peers {
-            let liveness = self.liveness(peer);
-            let set = |name: &'static str, value: f64| {
-                metrics::gauge!(name, "peer" => peer.to_string()).set(value);
-            };
-            set("quorate_peer_phi", liveness.phi);
-            if let Some(round_trip) = self.inbound.round_trip(peer) {
-                set("quorate_peer_round_trip_seconds", round_trip.as_secs_f64());
-            }
-            set(
-                "quorate_peer_reachable",
-                f64::from(u8::from(liveness.reachable)),
-            );
-            set("quorate_peer_steady", f64::from(u8::from(liveness.steady)));
-        }
-    }
-
-    pub(crate) fn peers(&self) -> Vec<NodeId> {
-        let view = self.catalog.borrow().clone();
-        let mut peers: Vec<NodeId> = view
-            .nodes()
-            .iter()
-            .filter(|n| !n.removed)
-            .map(|n| n.id)
-            .collect();
-        if view.epoch() == 0 {
-            peers.extend(self.options.bootstrap.iter().map(|n| NodeId(n.id)));
-            peers.extend(self.options.join.iter().map(|(id, _)| *id));
-        }
-        peers.sort_unstable();
-        peers.dedup();
-        peers.retain(|p| *p != self.node);
-        peers
-    }
-
     /// The factor by which scans of all groups are slowed on a node with many groups.
     pub(crate) fn stride(&self) -> u32 {
-        u32::try_from(1 + self.groups.read().len() / GROUPS_PER_STRIDE).unwrap_or(u32::MAX)
-    }
-
-    /// `is_wanted` must not take locks, because the groups lock is held.
-    pub(super) fn groups_where(
-        &self,
-        is_wanted: impl Fn(RangeId, &Group) -> bool,
-    ) -> Vec<Arc<Group>> {
-        let groups = self.groups.read();
-        let wanted = groups
-            .iter()
-            .filter(|(range, group)| is_wanted(**range, group));
-        wanted.map(|(_, group)| group.clone()).collect()
+        u32::try_from(1 + self.groups.count() / GROUPS_PER_STRIDE).unwrap_or(u32::MAX)
     }
 
     async fn maintenance(self: Arc<Self>) {
@@ -247,7 +127,7 @@ impl Inner {
         for round in 0_u64.. {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
             let stride = u64::from(self.stride());
-            let due = self.groups_where(|range, group| {
+            let due = self.groups.matching(|range, group| {
                 (range.0 + round).is_multiple_of(stride)
                     || !group.is_quiesced()
                     || activity
@@ -258,7 +138,7 @@ impl Inner {
             for group in due {
                 self.maintain_group(&group, &mut activity, log_size).await;
             }
-            activity.retain(|range, _| self.groups.read().contains_key(range));
+            activity.retain(|range, _| self.groups.contains(*range));
         }
     }
 
@@ -271,8 +151,10 @@ impl Inner {
             if check_all {
                 self.detect_failed_groups();
             }
-            let groups = self.groups_where(|_, group| check_all || !group.is_quiesced());
-            let catalog = self.catalog.borrow().clone();
+            let groups = self
+                .groups
+                .matching(|_, group| check_all || !group.is_quiesced());
+            let catalog = self.catalog.current();
             for group in groups.iter().filter(|group| !group.has_ended()) {
                 let found = catalog.range(group.range);
                 let is_copy = found.is_some_and(|(keyspace, _)| keyspace.copied_by().is_some());
@@ -327,7 +209,7 @@ impl Inner {
         {
             group.flush().await;
         }
-        if !self.is_log_held(group) {
+        if !self.rebalancer.is_log_held(group) {
             self.compact_log(group, &mut known.snapshot, log_size).await;
         }
         group.shared.feed.free_if_unused(Instant::now());
@@ -361,7 +243,7 @@ impl Inner {
         if soonest.is_none_or(|at| at > clock.now.0) {
             return;
         }
-        let view = self.catalog.borrow().clone();
+        let view = self.catalog.current();
         let Some((keyspace, _)) = view.range(group.range) else {
             // Without the policy, a counter could lose some of its amounts.
             return;
@@ -395,7 +277,7 @@ impl Inner {
             // A leap of the revision time does not age the history before it.
             floor = floor.min(Revision(wall.0.saturating_sub(history)));
         }
-        let view = self.catalog.borrow().clone();
+        let view = self.catalog.current();
         if floor > at.floor
             && let Some((keyspace, _)) = view.range(group.range)
             && let Some(kept) = view.retained_from(keyspace, clock)
@@ -435,7 +317,7 @@ impl Inner {
             if let Some(quiesce) = activity.quiesce.take() {
                 self.send_quiesce(group, quiesce);
             }
-        } else if is_far && self.groups.read().len() <= TICKING_GROUPS_MAX {
+        } else if is_far && self.groups.count() <= TICKING_GROUPS_MAX {
             group.pace.set_idle(true);
         } else if let Some(quiesce) = self.quiesce_message(group) {
             group.stop_timers(quiesce.term);

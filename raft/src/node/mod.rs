@@ -1,50 +1,57 @@
 //! Opens, looks up and closes a node's Raft groups. Background tasks are in `maintenance`, peer requests in
 //! `dispatch`, and catalog reconciliation in `reconcile`.
+//!
+//! The node is built on components that own their state. Each holds only those before it: [`Groups`],
+//! [`CatalogStore`], [`Peers`], [`CatalogUpdater`], [`Rebalancer`].
 
 pub(crate) mod alarms;
 pub(crate) mod bootstrap;
-mod catalog_copies;
+pub(crate) mod catalog;
+mod catalog_api;
+pub(crate) mod catalog_updater;
 pub(crate) mod checksummed_file;
 mod clock;
-mod connectivity;
 mod consistency_check;
+mod disk_health;
 mod disk_space;
 mod disk_stall;
 pub(crate) mod disks;
 pub(crate) mod dispatch;
 pub(crate) mod group_failure;
 mod group_requests;
+mod groups;
+pub(crate) mod handlers;
 mod health;
 mod log_compaction;
 pub(crate) mod maintenance;
+mod missed_splits;
+mod peer_api;
+mod peers;
 mod quiescence;
 mod rebalance;
 pub(crate) mod reconcile;
 pub(crate) mod redundancy;
-mod relay;
 pub(crate) mod replace_node;
-mod routes;
 pub(crate) mod shutdown;
 mod snapshot_receiver;
 pub(crate) mod status;
-pub(crate) mod version;
-mod voters;
+mod successors;
 mod write_pauses;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use openraft::{Config, SnapshotPolicy};
-use quorate_cluster::catalog::{CATALOG_KEY, CatalogView};
-use quorate_cluster::distances::{Distances, REGION_BYTES_PER_SECOND_DEFAULT};
+use quorate_cluster::catalog::CatalogView;
+use quorate_cluster::distances::REGION_BYTES_PER_SECOND_DEFAULT;
 use quorate_cluster::environment::{Clock, Randomness};
-use quorate_cluster::failure_detector::{PHI_MAX_DEFAULT, PeerLiveness};
+use quorate_cluster::failure_detector::PHI_MAX_DEFAULT;
 use quorate_cluster::node_clock::NodeClock;
-use quorate_cluster::transport::{CallError, Calls, PeerHandler, PeerRequest, SharedTransport};
+use quorate_cluster::transport::{Calls, PeerHandler, SharedTransport};
 use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion};
 use quorate_proto::internal as wire;
 use quorate_storage::disk::Disk;
@@ -55,13 +62,13 @@ use quorate_types::{KeyInterval, NodeId, RangeId};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use tracing_mutex::parkinglot::{Mutex, RwLock};
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::lease_wait::LeaseWait;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::network::NetworkFactory;
 use crate::consensus::pace::{self, Pace};
-use crate::consensus::state_machine::{ChangeHook, RangeMachine};
+use crate::consensus::state_machine::RangeMachine;
 use crate::group::backpressure::{MemoryFull, RangePressure, WriteThrottle};
 use crate::group::claims::Claims;
 use crate::group::delegated_snapshots::DelegatedTransfers;
@@ -79,14 +86,18 @@ use crate::group::reservations::ReservationQueue;
 use crate::group::write_gate::WriteGate;
 use crate::group::{Group, RangeRaft};
 use crate::node::alarms::{AlarmSubject, Alarms};
+use crate::node::catalog::CatalogStore;
+use crate::node::catalog_updater::CatalogUpdater;
+use crate::node::disk_health::DiskHealth;
 use crate::node::disk_space::DiskSpace;
-use crate::node::disk_stall::DiskHealth;
 use crate::node::disks::Disks;
-use crate::node::dispatch::{EventualHandler, ForwardHandler, Inbound};
+use crate::node::dispatch::Inbound;
+use crate::node::groups::Groups;
+use crate::node::handlers::{EventualHandler, ForwardHandler};
 use crate::node::health::TaskFailures;
-use crate::node::rebalance::auto_split::NextMeasurement;
-use crate::node::rebalance::missed_splits::MissedSplits;
-use crate::node::rebalance::range_sizes::SizeRequests;
+use crate::node::missed_splits::MissedSplits;
+use crate::node::peers::Peers;
+use crate::node::rebalance::Rebalancer;
 use crate::node::status::{NodeLoad, NodeLoadProbe};
 
 /// Maximum entries per AppendEntries request.
@@ -183,6 +194,16 @@ impl RaftNodeOptions {
             region_bytes_per_second: REGION_BYTES_PER_SECOND_DEFAULT,
         }
     }
+
+    /// The voters of a new cluster's meta range, by lowest ID: five if there are that many nodes, otherwise
+    /// up to three.
+    pub(crate) fn meta_voters(&self) -> Vec<NodeId> {
+        let mut ids: Vec<_> = self.bootstrap.iter().map(|n| NodeId(n.id)).collect();
+        ids.sort_unstable();
+        let voters = if ids.len() >= 5 { 5 } else { ids.len().min(3) };
+        ids.truncate(voters);
+        ids
+    }
 }
 
 /// A node's interfaces to the outside world, which simulations replace.
@@ -249,7 +270,7 @@ pub struct RaftNode {
 
 pub(crate) struct Inner {
     pub(crate) weak: Weak<Inner>,
-    pub(crate) options: RaftNodeOptions,
+    pub(crate) options: Arc<RaftNodeOptions>,
     pub(crate) node: NodeId,
     pub(crate) env: Environment,
     pub(crate) log: NodeLog,
@@ -257,45 +278,36 @@ pub(crate) struct Inner {
     pub(crate) throttle: Arc<WriteThrottle>,
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) calls: Arc<Calls>,
-    pub(crate) distances: Arc<Distances>,
     pub(crate) config: Arc<Config>,
-    pub(crate) groups: RwLock<BTreeMap<RangeId, Arc<Group>>>,
+    pub(crate) groups: Arc<Groups>,
     /// Held while groups are opened or closed.
     pub(crate) opening: tokio::sync::Mutex<()>,
     /// Held while a replica is hashed for a status request, which reads all of it.
     pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,
-    pub(crate) catalog: watch::Sender<Arc<CatalogView>>,
-    /// Ranges that have ended, which the catalog may not reflect yet.
-    pub(crate) ended: Mutex<BTreeSet<RangeId>>,
+    pub(crate) catalog: Arc<CatalogStore>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) updater: Arc<CatalogUpdater>,
+    pub(crate) rebalancer: Arc<Rebalancer>,
     pub(crate) missed_splits: MissedSplits,
-    pub(crate) next_measurement: NextMeasurement,
-    pub(crate) size_requests: SizeRequests,
-    /// The epoch of the catalog copy on disk.
-    pub(crate) saved_epoch: Mutex<u64>,
-    /// The number of ranges that this node leads, as of the last check.
-    pub(crate) leader_count: AtomicU32,
     pub(crate) inbound: Inbound,
     pub(crate) disks: Disks,
     /// The memory budget for the recent events of all ranges.
     pub(crate) event_budget: crate::consensus::recent_events::EventBudget,
     pub(crate) forward: OnceLock<Arc<dyn ForwardHandler>>,
-    pub(crate) eventual: OnceLock<Arc<dyn EventualHandler>>,
+    pub(crate) eventual: Arc<OnceLock<Arc<dyn EventualHandler>>>,
     /// The address of this node's etcd API.
     pub(crate) etcd_endpoint: OnceLock<String>,
     disk_space: DiskSpace,
     /// Reports node load. Provided by the owner of the process.
     pub(crate) load: OnceLock<NodeLoadProbe>,
-    pub(crate) incarnation: u64,
     pub(crate) started_at: Instant,
     pub(crate) tasks: Mutex<Vec<AbortHandle>>,
     /// The first group that failed.
     pub(crate) failed: watch::Sender<Option<Arc<group_failure::GroupFailed>>>,
     /// Problems that do not stop the node from serving.
     pub(crate) alarms: Alarms,
-    disk_health: DiskHealth,
+    disk_health: Arc<DiskHealth>,
     task_failures: TaskFailures,
-    /// The ranges that heartbeats report as stalled on this node.
-    pub(crate) stalled_ranges: Mutex<Vec<u64>>,
 }
 
 impl std::fmt::Debug for RaftNode {
@@ -355,66 +367,15 @@ impl RaftNode {
         log: NodeLog,
         engine: Engine,
     ) -> Result<RaftNode, StartError> {
-        let node = NodeId(options.node.id);
-        let config = config(&options)?;
-        let first_call = if is_planted(Bug::ReuseCallNumbers) {
-            1
-        } else {
-            env.randomness.next()
-        };
-        let inner = Arc::new_cyclic(|weak: &Weak<Inner>| {
-            let handler: Weak<dyn PeerHandler> = weak.clone();
-            env.transport.start(handler);
-            Inner {
-                weak: weak.clone(),
-                node,
-                clock: Arc::new(NodeClock::new(env.clock.clone())),
-                calls: Arc::new(Calls::new(env.transport.clone(), first_call)),
-                distances: Arc::new(Distances::new(options.region_bytes_per_second)),
-                config,
-                groups: RwLock::default(),
-                opening: tokio::sync::Mutex::default(),
-                hashing: Arc::default(),
-                catalog: watch::Sender::default(),
-                ended: Mutex::default(),
-                missed_splits: MissedSplits::default(),
-                next_measurement: NextMeasurement::default(),
-                size_requests: SizeRequests::default(),
-                saved_epoch: Mutex::default(),
-                leader_count: AtomicU32::new(0),
-                inbound: Inbound::new(options.phi_max),
-                disks: Disks::new(),
-                event_budget: crate::consensus::recent_events::EventBudget::new(
-                    options.recent_events_max,
-                ),
-                forward: OnceLock::new(),
-                eventual: OnceLock::new(),
-                etcd_endpoint: OnceLock::new(),
-                disk_space: DiskSpace::default(),
-                load: OnceLock::new(),
-                incarnation: env.randomness.next(),
-                started_at: Instant::now(),
-                tasks: Mutex::default(),
-                failed: watch::Sender::default(),
-                alarms: Alarms::default(),
-                disk_health: DiskHealth::default(),
-                task_failures: TaskFailures::default(),
-                stalled_ranges: Mutex::default(),
-                options,
-                env,
-                log,
-                throttle: Arc::new(WriteThrottle::new(engine.clone())),
-                engine,
-            }
-        });
+        let inner = Inner::new(options, env, log, engine)?;
         let raft_node = RaftNode { inner };
-        raft_node.inner.load_catalog_copy()?;
+        raft_node.inner.catalog.load_copy()?;
         raft_node.inner.remove_stale_spools();
         raft_node.inner.measure_space();
         raft_node.inner.update_space_gate();
         raft_node.inner.load_skipped_splits()?;
         raft_node.inner.load_disks().await?;
-        let known = raft_node.inner.register_peers();
+        let known = raft_node.inner.peers.register_addresses();
         if raft_node.inner.is_member() {
             raft_node.inner.open_meta_if_member().await?;
             raft_node.inner.reconcile().await?;
@@ -440,24 +401,14 @@ impl RaftNode {
         &self.inner.options.dir
     }
 
-    /// The latest catalog known to this node.
-    pub fn catalog(&self) -> Arc<CatalogView> {
-        self.inner.catalog.borrow().clone()
-    }
-
-    /// Subscribes to catalog changes.
-    pub fn watch_catalog(&self) -> watch::Receiver<Arc<CatalogView>> {
-        self.inner.catalog.subscribe()
-    }
-
     /// The local replica of a range.
     pub fn group(&self, range: RangeId) -> Option<Arc<Group>> {
-        self.inner.groups.read().get(&range).cloned()
+        self.inner.groups.get(range)
     }
 
     /// All local replicas, ordered by range ID.
     pub fn groups(&self) -> Vec<Arc<Group>> {
-        self.inner.all_groups()
+        self.inner.groups.all()
     }
 
     /// Applies backpressure to a write that bypasses the Raft log, while memory fills faster than it is
@@ -499,21 +450,6 @@ impl RaftNode {
         let _ = self.inner.forward.set(handler);
     }
 
-    /// Sends a request about a range to a node and waits for the response.
-    ///
-    /// # Errors
-    ///
-    /// [`CallError`], which indicates whether the peer may have executed the request.
-    pub async fn request<Q: PeerRequest>(
-        &self,
-        to: NodeId,
-        range: RangeId,
-        request: Q,
-        timeout: Duration,
-    ) -> Result<Q::Answer, CallError> {
-        self.inner.calls.request(to, range, request, timeout).await
-    }
-
     /// Sets the advertised `HOST:PORT` of this node's etcd API. Only the first call has an effect.
     pub fn set_etcd_endpoint(&self, endpoint: String) {
         // A second one is ignored.
@@ -531,84 +467,113 @@ impl RaftNode {
         // A second handler is ignored.
         let _ = self.inner.eventual.set(handler);
     }
-
-    /// Extends `base_timeout`, a timeout for a low-latency network, by the time needed to reach another node and for
-    /// that node to reach others.
-    pub fn scaled_timeout(&self, base_timeout: Duration) -> Duration {
-        self.inner.scaled_timeout(base_timeout)
-    }
-
-    /// Network distances to the other nodes.
-    pub fn distances(&self) -> &Distances {
-        &self.inner.distances
-    }
-
-    /// Whether heartbeats arrive in both directions between this node and `node`.
-    pub fn peer_reachable(&self, node: NodeId) -> bool {
-        self.inner.is_connected_to(node)
-    }
-
-    /// Whether `node` is reachable, is not flapping, and has a disk that keeps up.
-    pub fn peer_steady(&self, node: NodeId) -> bool {
-        self.inner.is_healthy(node)
-            && (node == self.inner.node || self.inner.inbound.is_steady(node))
-    }
-
-    /// Identifies this process among all processes that the node has run.
-    pub fn incarnation(&self) -> u64 {
-        self.inner.incarnation
-    }
-
-    /// The [`incarnation`](Self::incarnation) in a peer's last heartbeat; `None`: none has arrived.
-    pub fn peer_incarnation(&self, node: NodeId) -> Option<u64> {
-        let peers = self.inner.inbound.peers.lock();
-        peers.get(&node).map(|peer| peer.incarnation)
-    }
-
-    /// The failure detector's view of a peer.
-    pub fn peer_liveness(&self, node: NodeId) -> PeerLiveness {
-        self.inner.liveness(node)
-    }
 }
 
 impl Inner {
+    /// Builds the components, lowest first, and starts receiving messages.
+    fn new(
+        options: RaftNodeOptions,
+        env: Environment,
+        log: NodeLog,
+        engine: Engine,
+    ) -> Result<Arc<Inner>, StartError> {
+        let node = NodeId(options.node.id);
+        let config = config(&options)?;
+        let first_call = if is_planted(Bug::ReuseCallNumbers) {
+            1
+        } else {
+            env.randomness.next()
+        };
+        let options = Arc::new(options);
+        let clock = Arc::new(NodeClock::new(env.clock.clone()));
+        let calls = Arc::new(Calls::new(env.transport.clone(), first_call));
+        let throttle = Arc::new(WriteThrottle::new(engine.clone()));
+        let disk_health = Arc::new(DiskHealth::default());
+        let eventual = Arc::new(OnceLock::new());
+        let groups = Arc::new(Groups::default());
+        let catalog = Arc::new(CatalogStore::new(env.disk.clone(), &options.dir));
+        let peers = Arc::new(Peers::new(
+            options.clone(),
+            &env,
+            calls.clone(),
+            clock.clone(),
+            catalog.clone(),
+            disk_health.clone(),
+        ));
+        let updater = Arc::new(CatalogUpdater::new(
+            options.clone(),
+            env.randomness.clone(),
+            calls.clone(),
+            groups.clone(),
+            catalog.clone(),
+            peers.clone(),
+        ));
+        let rebalancer = Arc::new(Rebalancer::new(
+            options.clone(),
+            groups.clone(),
+            catalog.clone(),
+            peers.clone(),
+            updater.clone(),
+            throttle.clone(),
+            eventual.clone(),
+        ));
+        let inner = Arc::new_cyclic(|weak: &Weak<Inner>| {
+            let handler: Weak<dyn PeerHandler> = weak.clone();
+            env.transport.start(handler);
+            Inner {
+                weak: weak.clone(),
+                node,
+                clock,
+                calls,
+                config,
+                groups,
+                opening: tokio::sync::Mutex::default(),
+                hashing: Arc::default(),
+                catalog,
+                peers,
+                updater,
+                rebalancer,
+                missed_splits: MissedSplits::default(),
+                inbound: Inbound::default(),
+                disks: Disks::new(),
+                event_budget: crate::consensus::recent_events::EventBudget::new(
+                    options.recent_events_max,
+                ),
+                forward: OnceLock::new(),
+                eventual,
+                etcd_endpoint: OnceLock::new(),
+                disk_space: DiskSpace::default(),
+                load: OnceLock::new(),
+                started_at: Instant::now(),
+                tasks: Mutex::default(),
+                failed: watch::Sender::default(),
+                alarms: Alarms::default(),
+                disk_health,
+                task_failures: TaskFailures::default(),
+                options,
+                env,
+                log,
+                throttle,
+                engine,
+            }
+        });
+        Ok(inner)
+    }
+
     /// A shared handle, or `None` while the node is being dropped.
     pub(crate) fn this(&self) -> Option<Arc<Inner>> {
         self.weak.upgrade()
     }
 
-    pub(crate) fn all_groups(&self) -> Vec<Arc<Group>> {
-        self.groups.read().values().cloned().collect()
-    }
-
-    pub(crate) fn group(&self, range: RangeId) -> Option<Arc<Group>> {
-        self.groups.read().get(&range).cloned()
-    }
-
-    /// The voters of a new cluster's meta range, by lowest ID: five if there are that many nodes, otherwise
-    /// up to three.
-    pub(crate) fn meta_voters(&self) -> Vec<NodeId> {
-        let mut ids: Vec<_> = self
-            .options
-            .bootstrap
-            .iter()
-            .map(|n| NodeId(n.id))
-            .collect();
-        ids.sort_unstable();
-        let voters = if ids.len() >= 5 { 5 } else { ids.len().min(3) };
-        ids.truncate(voters);
-        ids
-    }
-
     /// Opens the meta range if this node has a replica of it or is one of its initial voters.
     pub(crate) async fn open_meta_if_member(self: &Arc<Self>) -> Result<(), StartError> {
-        let initial_members = self.meta_voters();
+        let initial_members = self.options.meta_voters();
         let is_bootstrapping = self.catalog.borrow().epoch() == 0 && self.disks.own().added == 0;
         let known = self.log.group(RangeId::META.0).last().is_some()
             || self.stored_ranges()?.contains(&RangeId::META);
         if known || is_bootstrapping && initial_members.contains(&self.node) {
             let initial_members: Vec<u64> = initial_members.iter().map(|node| node.0).collect();
-            let view = self.catalog.borrow().clone();
+            let view = self.catalog.current();
             self.open_meta(&view, &initial_members).await?;
         }
         Ok(())
@@ -645,9 +610,7 @@ impl Inner {
         interval: &KeyInterval,
         initial_members: &[u64],
     ) -> Result<(), StartError> {
-        if self.groups.read().contains_key(&range)
-            || self.alarms.is_raised(AlarmSubject::Stopped(range))
-        {
+        if self.groups.contains(range) || self.alarms.is_raised(AlarmSubject::Stopped(range)) {
             return Ok(());
         }
         let bounds = (interval.start.clone(), interval.end.clone());
@@ -658,7 +621,7 @@ impl Inner {
         let store = LogStore::new(self.log.group(range.0));
         let restore = |source| StartError::Restore { range, source };
         store.check_no_gap(table.durable()).map_err(restore)?;
-        let hook = (range == RangeId::META).then(|| self.catalog_hook());
+        let hook = (range == RangeId::META).then(|| self.catalog.change_hook());
         let mut machine = RangeMachine::open(table, hook).map_err(restore)?;
         machine.share_event_budget(&self.event_budget);
         machine.set_clock(&self.clock);
@@ -672,7 +635,7 @@ impl Inner {
         let factory = NetworkFactory {
             range,
             calls: self.calls.clone(),
-            distances: self.distances.clone(),
+            distances: self.peers.distances().clone(),
             replication: Arc::clone(&replication),
         };
         let pace = Arc::<Pace>::default();
@@ -719,7 +682,7 @@ impl Inner {
             shared,
             calls: self.calls.clone(),
             clock: self.clock.clone(),
-            distances: self.distances.clone(),
+            distances: self.peers.distances().clone(),
             read_rounds: rounds,
             lease: ReadLeaseState::new(self.options.read_lease),
             gate: WriteGate::default(),
@@ -748,7 +711,7 @@ impl Inner {
             opened_at: Instant::now(),
             activity: AtomicU64::new(0),
         });
-        self.groups.write().insert(range, group.clone());
+        self.groups.insert(group.clone());
         self.initialize_group(group, initial_members.to_vec());
         Ok(())
     }
@@ -770,18 +733,5 @@ impl Inner {
                 tracing::debug!(range = %group.range, %error, "failed to initialize Raft group");
             }
         });
-    }
-
-    /// Returns a hook that reloads the catalog whenever the meta range's keys change.
-    fn catalog_hook(self: &Arc<Self>) -> ChangeHook {
-        let weak = Arc::downgrade(self);
-        Arc::new(move |table| {
-            let Some(inner) = weak.upgrade() else { return };
-            match table.get(CATALOG_KEY) {
-                Ok(Some(version)) => inner.adopt_encoded_catalog(version.value),
-                Ok(None) => {}
-                Err(error) => tracing::error!(%error, "failed to read the catalog"),
-            }
-        })
     }
 }

@@ -35,7 +35,7 @@ const HEARTBEAT_AGE_MAX: Duration = Duration::from_secs(1);
 impl Inner {
     /// Wakes the followers of `peer`, which has become unreachable.
     pub(crate) fn wake_groups_led_by(&self, peer: NodeId) {
-        for group in self.all_groups() {
+        for group in self.groups.all() {
             if group.is_quiesced() && group.leader() == Some(peer) {
                 group.start_timers();
             }
@@ -52,7 +52,7 @@ impl Inner {
         let has_leader = term == *group.quiesced_term.lock()
             && group
                 .leader()
-                .is_some_and(|leader| self.is_connected_to(leader));
+                .is_some_and(|leader| self.peers.is_connected_to(leader));
         if !has_leader {
             group.start_timers();
         }
@@ -61,7 +61,7 @@ impl Inner {
     /// Handles a restart of `peer`: it leads nothing now, and its replicas need an append to learn the
     /// commit index. Waking a leader that is already active restarts its idle period.
     pub(crate) fn wake_groups_with(&self, peer: NodeId) {
-        for group in self.all_groups() {
+        for group in self.groups.all() {
             if is_planted(Bug::QuiescedAfterRestart) && !(group.is_quiesced() && group.is_leader())
             {
                 continue;
@@ -82,7 +82,7 @@ impl Inner {
     /// it would never stop asking.
     pub(crate) fn wake_for_candidate(&self, group: &Arc<Group>, candidate: NodeId) {
         if !group.is_quiesced()
-            || !self.is_connected_to(candidate)
+            || !self.peers.is_connected_to(candidate)
             || is_planted(Bug::QuiescedAfterRestart)
         {
             return;
@@ -103,7 +103,7 @@ impl Inner {
     /// Quiesces a follower at its leader's request, if it has applied the leader's whole log and
     /// knows that the log is committed. After a restart only an append tells it so.
     pub(crate) fn handle_quiesce(&self, from: NodeId, range: RangeId, quiesce: &wire::Quiesce) {
-        let Some(group) = self.group(range) else {
+        let Some(group) = self.groups.get(range) else {
             return;
         };
         let metrics = group.raft.metrics();
@@ -137,7 +137,7 @@ impl Inner {
             matched.get(id).copied().flatten().map(|id| id.index) == Some(last)
                 && (heartbeat.is_some_and(|at| at.into_inner().0.elapsed() < age_max)
                     || is_planted(Bug::QuiescedAfterRestart))
-                && self.is_connected_to(node_of(*id))
+                && self.peers.is_connected_to(node_of(*id))
         };
         let voters = metrics.membership_config.voter_ids();
         let mut followers = voters.filter(|id| *id != group.id);

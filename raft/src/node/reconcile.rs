@@ -1,449 +1,35 @@
-//! Reconciles a node's catalog copy, groups and peers with the catalog, and implements catalog updates.
+//! Reconciles a node's groups and peers with the catalog.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
-use quorate_cluster::catalog::{self, CATALOG_KEY, CatalogError, CatalogView, KeyspaceView};
+use quorate_cluster::catalog::{self, CatalogView, KeyspaceView};
 use quorate_cluster::moves::MOVES_VERSION;
-use quorate_cluster::transport::NODE;
 use quorate_cluster::version::{
-    CLUSTER_VERSION, ClusterVersion, ENGINE_FORMAT_2_VERSION, HISTORY_QUOTAS_VERSION,
-    set_bootstrap_version, too_old_to_join, version_of,
+    ClusterVersion, ENGINE_FORMAT_2_VERSION, HISTORY_QUOTAS_VERSION, set_bootstrap_version,
 };
 use quorate_proto::internal as wire;
-use quorate_proto::internal::{Command, Conditional, PrefixLimits, RangeOptions, Write, command};
-use quorate_proto::v1::{Expect, expect::State};
-use quorate_storage::disk::run_in_background;
+use quorate_proto::internal::{Command, PrefixLimits, RangeOptions, command};
 use quorate_types::config_keys::{config_folders, history_quota};
-use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, PrefixQuota, RangeId, boxed_future, chain, encode_key};
+use quorate_types::{PrefixQuota, RangeId, chain, encode_key};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::group::Group;
 use crate::group::new_quotas::if_limited;
-use crate::group::{Group, ProposeError};
-use crate::machine::ApplyOutcome;
 use crate::machine::dedup::WINDOW_RESULTS_DEFAULT;
-use crate::node::disks::is_other_cluster;
-use crate::node::rebalance::dead_nodes::Downtimes;
-use crate::node::rebalance::range_costs::Surveys;
-use crate::node::{Inner, RaftNode, StartError, checksummed_file};
+use crate::node::catalog_updater::UPDATE_ATTEMPT_TIMEOUT;
+use crate::node::rebalance::LastChecks;
+use crate::node::{Inner, StartError};
 
-pub(crate) const COPY_FILE: &str = "catalog.copy";
-/// Timeout for one catalog update attempt on a low-latency network.
-pub(crate) const UPDATE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
-const UPDATE_RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Maximum attempts to fetch the latest catalog before rejecting a change based on an older copy.
-const FETCH_ATTEMPTS_MAX: usize = 6;
 const SUPERVISE_INTERVAL: Duration = Duration::from_millis(200);
 const OPTIONS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Name of the setting for how many results the deduplication window keeps per client.
 pub const SETTING_WINDOW: &str = "window-results";
 
-/// Why the catalog was not changed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum UpdateError {
-    /// The change was rejected. No effect.
-    #[error(transparent)]
-    Refused(#[from] CatalogError),
-    /// The meta range did not respond in time. The change may or may not have been made.
-    #[error("the meta range did not respond in time")]
-    TimedOut,
-}
-
-impl RaftNode {
-    /// Updates the catalog by compare-and-set. `change` computes the next catalog from the current one, and
-    /// is called again after a conflict. Returns once this node has the new catalog.
-    pub async fn update_catalog(
-        &self,
-        deadline: Instant,
-        change: impl Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync,
-    ) -> Result<Arc<CatalogView>, UpdateError> {
-        self.inner.update_catalog(deadline, change).await
-    }
-}
-
-/// When each periodic scan of all ranges last ran. These scans are slow if there are many ranges.
-struct LastChecks {
-    voters: Instant,
-    leaders: Instant,
-    moves: Instant,
-    merges: Instant,
-    load: Instant,
-    surveys: Surveys,
-    downtimes: Downtimes,
-}
-
-impl Default for LastChecks {
-    fn default() -> LastChecks {
-        let now = Instant::now();
-        LastChecks {
-            voters: now,
-            leaders: now,
-            moves: now,
-            merges: now,
-            load: now,
-            surveys: Surveys::default(),
-            downtimes: Downtimes::default(),
-        }
-    }
-}
-
-/// The result of asking one node to update the catalog.
-enum UpdateOutcome {
-    Done,
-    /// The update conflicted with another. Contains the current catalog.
-    Conflict(Box<wire::Catalog>),
-    /// Retry, at the given node if the leader is known.
-    Redirect(Option<NodeId>),
-}
-
 impl Inner {
-    pub(crate) async fn update_catalog(
-        &self,
-        deadline: Instant,
-        change: impl Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync,
-    ) -> Result<Arc<CatalogView>, UpdateError> {
-        self.retry_update(deadline, &change).await
-    }
-
-    /// The body of `update_catalog`. It is not generic, so that it is compiled only once.
-    #[boxed_future]
-    async fn retry_update(
-        &self,
-        deadline: Instant,
-        change: &(dyn Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync),
-    ) -> Result<Arc<CatalogView>, UpdateError> {
-        let mut base = self.catalog.borrow().wire().clone();
-        let mut hint = None;
-        let mut attempt = 0;
-        while Instant::now() < deadline {
-            let next = match change(&base) {
-                Ok(next) => next,
-                // The local copy may be stale, so fetch the latest catalog before rejecting.
-                Err(error) => match self.fetch_latest_catalog(hint, attempt, deadline).await {
-                    Some(newest) if newest.epoch > base.epoch => {
-                        base = newest;
-                        continue;
-                    }
-                    _ => return Err(error.into()),
-                },
-            };
-            let to = hint.take().or_else(|| self.meta_candidate(attempt));
-            attempt += 1;
-            match self.try_update(to, base.epoch, &next).await {
-                UpdateOutcome::Done => return self.await_epoch(next.epoch, deadline).await,
-                UpdateOutcome::Conflict(current) => base = *current,
-                UpdateOutcome::Redirect(next_node) => {
-                    hint = next_node;
-                    tokio::time::sleep(UPDATE_RETRY_PAUSE).await;
-                }
-            }
-        }
-        Err(UpdateError::TimedOut)
-    }
-
-    /// Fetches the latest catalog by sending an update that always conflicts. Follows leader hints, because a
-    /// joining node knows only addresses and may first reach a node that is not the leader.
-    #[boxed_future]
-    pub(crate) async fn fetch_latest_catalog(
-        &self,
-        mut hint: Option<NodeId>,
-        attempt: usize,
-        deadline: Instant,
-    ) -> Option<wire::Catalog> {
-        let introduction = wire::Catalog {
-            nodes: vec![self.options.node.clone()],
-            ..wire::Catalog::default()
-        };
-        for attempt in (attempt..).take(FETCH_ATTEMPTS_MAX) {
-            let to = hint.take().or_else(|| self.meta_candidate(attempt));
-            // This epoch never exists, so the update always conflicts.
-            match self.try_update(to, u64::MAX, &introduction).await {
-                UpdateOutcome::Conflict(current) => return Some(*current),
-                UpdateOutcome::Done => return None,
-                UpdateOutcome::Redirect(next_node) => hint = next_node,
-            }
-            if Instant::now() >= deadline {
-                return None;
-            }
-            if hint.is_none() {
-                tokio::time::sleep(UPDATE_RETRY_PAUSE).await;
-            }
-        }
-        None
-    }
-
-    /// The meta leader if it is known, otherwise another node to try.
-    fn meta_candidate(&self, attempt: usize) -> Option<NodeId> {
-        if let Some(leader) = self.group(RangeId::META).and_then(|g| g.leader()) {
-            return Some(leader);
-        }
-        let mut known: Vec<NodeId> = self.meta_voters();
-        known.extend(self.options.join.iter().map(|(id, _)| *id));
-        known.extend(self.catalog.borrow().nodes().iter().map(|n| n.id));
-        known.retain(|id| *id != self.node || self.group(RangeId::META).is_some());
-        // Try reachable nodes first: a partitioned one would use up the timeout of every new update.
-        known.sort_by_key(|id| !self.is_connected_to(*id));
-        (!known.is_empty()).then(|| known[attempt % known.len()])
-    }
-
-    async fn try_update(
-        &self,
-        to: Option<NodeId>,
-        expected_epoch: u64,
-        next: &wire::Catalog,
-    ) -> UpdateOutcome {
-        let Some(to) = to else {
-            return UpdateOutcome::Redirect(None);
-        };
-        let update = wire::CatalogUpdate {
-            expected_epoch,
-            next: Some(next.clone()),
-            version: CLUSTER_VERSION.0,
-        };
-        let response = if to == self.node {
-            self.serve_update(update).await
-        } else {
-            let timeout = self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-            match self.calls.request(to, NODE, update, timeout).await {
-                Ok(response) => response,
-                Err(_) => return UpdateOutcome::Redirect(None),
-            }
-        };
-        match response {
-            wire::CatalogUpdated { done: true, .. } => UpdateOutcome::Done,
-            wire::CatalogUpdated {
-                current: Some(current),
-                ..
-            } => UpdateOutcome::Conflict(Box::new(current)),
-            wire::CatalogUpdated { leader_hint, .. } => {
-                UpdateOutcome::Redirect((leader_hint != 0).then_some(NodeId(leader_hint)))
-            }
-        }
-    }
-
-    async fn await_epoch(
-        &self,
-        epoch: u64,
-        deadline: Instant,
-    ) -> Result<Arc<CatalogView>, UpdateError> {
-        let mut watch = self.catalog.subscribe();
-        let reached = watch.wait_for(|c| c.epoch() >= epoch);
-        match tokio::time::timeout_at(deadline, reached).await {
-            Ok(Ok(catalog)) => Ok(catalog.clone()),
-            Ok(Err(_)) | Err(_) => Err(UpdateError::TimedOut),
-        }
-    }
-
-    /// Learns a new or moved node's address from the catalog update that it sends, because responses use
-    /// outgoing connections. Removed nodes are ignored.
-    pub(crate) fn learn_peer_address(&self, from: NodeId, update: &wire::CatalogUpdate) {
-        let catalog = self.catalog.borrow();
-        let removed = catalog.node(from).is_some_and(|node| node.removed);
-        let nodes = update.next.iter().flat_map(|next| &next.nodes);
-        let announced = nodes.filter(|node| NodeId(node.id) == from).last();
-        let is_dialable =
-            |node: &&wire::CatalogNode| !node.removed && can_be_dialled(&node.endpoint);
-        if let Some(node) = announced.filter(is_dialable).filter(|_| !removed) {
-            self.env.transport.set_peer(from, &node.endpoint);
-        }
-        // A node that joins through a single address needs the catalog to find the meta leader. If this
-        // message is lost, its next attempt triggers another.
-        let epoch = update.next.as_ref().map_or(0, |next| next.epoch);
-        drop(catalog);
-        if !removed && epoch == 0 {
-            self.send_catalog(from, &wire::CatalogRequest { epoch });
-        }
-    }
-
-    /// Sends the catalog to a node that was removed while it was down, so that it closes its replicas.
-    pub(crate) fn notify_if_removed(&self, from: NodeId, epoch: u64) {
-        let view = self.catalog.borrow().clone();
-        if let Some(node) = view
-            .node(from)
-            .filter(|n| n.removed && epoch < view.epoch())
-        {
-            self.env.transport.set_peer(from, &node.endpoint);
-            self.send_catalog(from, &wire::CatalogRequest { epoch });
-        }
-    }
-
-    /// Executes a catalog update on the meta leader.
-    pub(crate) async fn serve_update(&self, update: wire::CatalogUpdate) -> wire::CatalogUpdated {
-        let redirect = |hint: Option<NodeId>| wire::CatalogUpdated {
-            leader_hint: hint.map_or(0, |n| n.0),
-            ..Default::default()
-        };
-        let Some(meta) = self.group(RangeId::META) else {
-            return redirect(None);
-        };
-        if !meta.is_leader() {
-            return redirect(meta.leader());
-        }
-        let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-        if meta.read_barrier(deadline).await.is_err() {
-            return redirect(meta.leader());
-        }
-        let Ok((current, expect)) = stored_catalog(&meta) else {
-            return redirect(None);
-        };
-        let is_blind = is_planted(Bug::BlindCatalog) && update.expected_epoch < current.epoch;
-        let Some(next) = update
-            .next
-            .filter(|_| current.epoch == update.expected_epoch || is_blind)
-        else {
-            return wire::CatalogUpdated {
-                current: Some(current),
-                ..Default::default()
-            };
-        };
-        if let Some(problem) = too_old_to_join(&current, &next, ClusterVersion(update.version)) {
-            tracing::warn!(problem, "refused to register node");
-            return wire::CatalogUpdated {
-                problem,
-                ..Default::default()
-            };
-        }
-        match meta.propose(replace_catalog(&next, expect), deadline).await {
-            Ok(proposed) => match proposed.applied.outcome {
-                ApplyOutcome::Compared {
-                    succeeded: true, ..
-                } => wire::CatalogUpdated {
-                    done: true,
-                    ..Default::default()
-                },
-                _ => redirect(Some(self.node)),
-            },
-            Err(ProposeError::NotLeader { hint }) => redirect(hint),
-            Err(
-                ProposeError::Unknown
-                | ProposeError::NoMajority
-                | ProposeError::Stopped
-                | ProposeError::TooLarge { .. }
-                | ProposeError::Reserved
-                | ProposeError::DiskFull(_)
-                | ProposeError::Overloaded { .. },
-            ) => redirect(None),
-        }
-    }
-
-    /// Adopts a catalog if it is newer than the current one.
-    pub(crate) fn adopt_encoded_catalog(&self, bytes: Bytes) {
-        match wire::Catalog::decode(bytes) {
-            Ok(catalog) => self.adopt_catalog(catalog),
-            Err(error) => tracing::error!(%error, "ignoring invalid catalog"),
-        }
-    }
-
-    pub(crate) fn adopt_catalog(&self, catalog: wire::Catalog) {
-        let is_newer = catalog.epoch > self.catalog.borrow().epoch();
-        let view = {
-            let mut ended = self.ended.lock();
-            let is_listed =
-                |range: &RangeId| catalog.ranges.iter().any(|known| known.id == range.0);
-            // An older catalog may not have the range yet.
-            ended.retain(|range| !is_newer || is_listed(range));
-            CatalogView::with_ended(catalog, &ended)
-        };
-        match view {
-            Ok(view) => self.publish_catalog(view),
-            Err(error) => tracing::error!(%error, "ignoring invalid catalog"),
-        }
-    }
-
-    fn publish_catalog(&self, view: CatalogView) {
-        self.catalog.send_if_modified(|known| {
-            if is_other_cluster(known.cluster_id(), view.cluster_id()) {
-                tracing::error!("ignoring catalog of another cluster with the same name");
-                return false;
-            }
-            let newer = view.epoch() > known.epoch();
-            if newer {
-                *known = Arc::new(view);
-            }
-            newer
-        });
-    }
-
-    /// Loads the last catalog that this node knew, so that it can route requests and open its groups without
-    /// the meta range.
-    pub(crate) fn load_catalog_copy(&self) -> Result<(), StartError> {
-        let path = self.options.dir.join(COPY_FILE);
-        let read = checksummed_file::read::<wire::Catalog>(&*self.env.disk, &path);
-        if let Some(copy) = read.map_err(StartError::CatalogCopy)? {
-            let found = version_of(&copy);
-            if found > CLUSTER_VERSION {
-                return Err(StartError::NewerVersion { found });
-            }
-            // This is only a copy. The meta range is authoritative.
-            *self.saved_epoch.lock() = copy.epoch;
-            self.adopt_catalog(copy);
-        }
-        Ok(())
-    }
-
-    async fn save_catalog_copy(self: &Arc<Self>, view: &Arc<CatalogView>) -> io::Result<()> {
-        if *self.saved_epoch.lock() >= view.epoch() {
-            return Ok(());
-        }
-        let (inner, view) = (self.clone(), view.clone());
-        let write = move || {
-            let mut saved = inner.saved_epoch.lock();
-            if *saved < view.epoch() {
-                let path = inner.options.dir.join(COPY_FILE);
-                checksummed_file::write(&*inner.env.disk, &path, view.wire())?;
-                *saved = view.epoch();
-            }
-            Ok(())
-        };
-        self.write_in_background("catalog-copy", write).await
-    }
-
-    /// Runs a blocking `write` on a thread named `name`, and returns its result.
-    pub(crate) async fn write_in_background(
-        &self,
-        name: &str,
-        write: impl FnOnce() -> io::Result<()> + Send + 'static,
-    ) -> io::Result<()> {
-        let written = run_in_background(&*self.env.disk, name, write).await?;
-        written.unwrap_or_else(|| Err(io::Error::other("the writer thread panicked")))
-    }
-
-    /// Registers peer addresses at startup. Those from the command line are tried if the catalog's fail, as when
-    /// all nodes have moved. Returns the copy, so that [`Inner::supervise`] can detect later changes.
-    pub(crate) fn register_peers(&self) -> Arc<CatalogView> {
-        let copy = self.catalog.borrow().clone();
-        let initial = self
-            .options
-            .bootstrap
-            .iter()
-            .map(|node| (NodeId(node.id), node.endpoint.clone()));
-        for (id, address) in initial.chain(self.options.join.iter().cloned()) {
-            self.env.transport.set_fallback(id, &address);
-            self.env.transport.set_peer(id, &address);
-        }
-        self.update_peers(&CatalogView::default(), &copy);
-        copy
-    }
-
-    /// Updates the peer addresses that a new catalog has changed.
-    pub(crate) fn update_peers(&self, before: &CatalogView, now: &CatalogView) {
-        let moved = now.nodes().iter().filter(|node| {
-            let same = |old: &catalog::NodeView| old.endpoint == node.endpoint;
-            !node.removed
-                && can_be_dialled(&node.endpoint)
-                && !before.node(node.id).is_some_and(same)
-        });
-        for node in moved {
-            self.env.transport.set_peer(node.id, &node.endpoint);
-        }
-    }
-
     /// Opens and closes groups to match the catalog.
     ///
     /// # Errors
@@ -453,17 +39,8 @@ impl Inner {
             return Ok(());
         }
         let _opening = self.opening.lock().await;
-        let view = self.saved_catalog().await?;
+        let view = self.catalog.persist().await?;
         self.match_groups_to(view).await
-    }
-
-    /// Persists and returns the current catalog. After a crash, a node must not act on an older catalog than
-    /// it did before.
-    async fn saved_catalog(self: &Arc<Self>) -> Result<Arc<CatalogView>, StartError> {
-        let view = self.catalog.borrow().clone();
-        let saved = self.save_catalog_copy(&view).await;
-        saved.map_err(StartError::CatalogCopy)?;
-        Ok(view)
     }
 
     async fn match_groups_to(self: &Arc<Self>, view: Arc<CatalogView>) -> Result<(), StartError> {
@@ -517,7 +94,7 @@ impl Inner {
         let is_wanted = |group: &Arc<Group>| {
             wanted.contains(&group.range) && group.id == self.replica_id(view, group.range)
         };
-        let mut gone = self.all_groups();
+        let mut gone = self.groups.all();
         gone.retain(|group| !is_wanted(group));
         for group in gone {
             self.await_successors_created(&group, wanted).await;
@@ -532,7 +109,7 @@ impl Inner {
             tracing::warn!(range = %group.range, %error, "failed to shut down closed replica");
         }
         // Unlist the group only now: a concurrent node shutdown stops all listed groups.
-        self.groups.write().remove(&group.range);
+        self.groups.remove(group.range);
     }
 
     /// Deletes a range's data. The log goes first, so that a restart finds either the engine's complete,
@@ -589,7 +166,7 @@ impl Inner {
                     self.warn_on_peer_mismatch(&view);
                 }
             }
-            self.update_peers(&before, &view);
+            self.peers.update_addresses(&before, &view);
             before = view.clone();
             let is_behind = match self.reconcile().await {
                 Ok(()) => false,
@@ -601,20 +178,9 @@ impl Inner {
             loop {
                 self.create_initial_catalog().await;
                 self.register().await;
-                self.raise_version().await;
-                self.repair_incarnations(&view).await;
-                self.reconcile_voters(&view, &mut last_checks.voters);
-                self.advance_splits(&view);
-                self.split_large_ranges(&view);
-                self.split_busy_ranges(&view, &mut last_checks.load);
-                self.measure_requested_sizes();
-                self.merge_small_ranges(&view, &mut last_checks.merges);
-                self.merge_for_quotas(&view);
-                self.balance_leaders(&view, &mut last_checks.leaders);
-                self.finish_handoffs(&view).await;
-                self.track_nodes(&view, &mut last_checks.downtimes).await;
-                self.start_moves(&view, &mut last_checks.moves, &mut last_checks.surveys)
-                    .await;
+                self.updater.raise_version().await;
+                self.updater.repair_incarnations(&view).await;
+                self.rebalancer.run_round(&view, &mut last_checks).await;
                 self.apply_options(&view).await;
                 match tokio::time::timeout(SUPERVISE_INTERVAL * self.stride(), watch.changed())
                     .await
@@ -630,23 +196,27 @@ impl Inner {
 
     async fn create_initial_catalog(&self) {
         let missing = self.catalog.borrow().epoch() == 0;
-        let is_leader = self.group(RangeId::META).is_some_and(|g| g.is_leader());
+        let is_leader = self
+            .groups
+            .get(RangeId::META)
+            .is_some_and(|g| g.is_leader());
         if !missing || !is_leader || self.options.bootstrap.is_empty() {
             return;
         }
-        let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
         let first = |base: &wire::Catalog| match base.epoch {
             0 => {
                 let nodes = self.options.bootstrap.clone();
                 let cluster = &self.options.cluster;
-                let mut first = catalog::first_catalog(cluster, nodes, &self.meta_voters())?;
+                let mut first =
+                    catalog::first_catalog(cluster, nodes, &self.options.meta_voters())?;
                 self.record_initial_disks(&mut first);
                 set_bootstrap_version(&mut first);
                 Ok(first)
             }
             _ => Ok(base.clone()),
         };
-        if let Err(error) = self.update_catalog(deadline, first).await {
+        if let Err(error) = self.updater.update_catalog(deadline, first).await {
             tracing::debug!(%error, "failed to create the initial catalog");
         }
     }
@@ -684,7 +254,7 @@ impl Inner {
         for keyspace in view.keyspaces() {
             let wanted = self.range_options(view, keyspace);
             for range in &keyspace.ranges {
-                let Some(group) = self.group(range.id) else {
+                let Some(group) = self.groups.get(range.id) else {
                     continue;
                 };
                 *group.limited_options.lock() = if_limited(&wanted);
@@ -703,13 +273,6 @@ impl Inner {
             }
         }
     }
-}
-
-/// False for an unspecified address such as `0.0.0.0`, which a node that bootstrapped alone may have
-/// registered. A peer that dialled it would reach itself, so peers keep the address that they were given.
-fn can_be_dialled(endpoint: &str) -> bool {
-    let address = endpoint.parse::<std::net::SocketAddr>();
-    !address.is_ok_and(|address| address.ip().to_canonical().is_unspecified())
 }
 
 /// Each range gets the whole quota if the ranges share it, and otherwise an equal part.
@@ -749,37 +312,4 @@ fn range_prefix_limits(keyspace: &KeyspaceView, version: ClusterVersion) -> Vec<
         }
     }
     limits
-}
-
-/// Reads the catalog from the meta range, with the precondition for replacing it by compare-and-set.
-fn stored_catalog(meta: &Group) -> Result<(wire::Catalog, State), ()> {
-    match meta.table().get(CATALOG_KEY) {
-        Ok(Some(version)) => {
-            let catalog = wire::Catalog::decode(version.value).map_err(drop)?;
-            Ok((catalog, State::Revision(version.revision)))
-        }
-        Ok(None) => Ok((wire::Catalog::default(), State::Absent(true))),
-        Err(_) => Err(()),
-    }
-}
-
-fn replace_catalog(next: &wire::Catalog, expect: State) -> Command {
-    let write = Write {
-        key: Bytes::from_static(CATALOG_KEY),
-        value: next.encode_to_vec().into(),
-        ..Write::default()
-    };
-    let conditional = Conditional {
-        write: Some(write),
-        expect: Some(Expect {
-            state: Some(expect),
-        }),
-        delete: false,
-        siblings: Vec::new(),
-    };
-    let operation = Some(command::Operation::Conditional(conditional));
-    Command {
-        operation,
-        ..Command::default()
-    }
 }

@@ -42,7 +42,7 @@ impl RaftNode {
         let (inner, view) = (&self.inner, self.catalog());
         let mut awaited = Vec::new();
         for range in inner.assigned_ranges(&view) {
-            let Some(group) = inner.group(range) else {
+            let Some(group) = inner.groups.get(range) else {
                 return Some(range);
             };
             let committed = group.raft.metrics().borrow_watched().cluster_committed;
@@ -64,25 +64,12 @@ impl RaftNode {
             }
         }
         // A newer catalog may assign more ranges to this node.
-        if self.catalog().epoch() > view.epoch() || !self.has_confirmed_catalog() {
+        if self.catalog().epoch() > view.epoch() || !inner.peers.has_confirmed_catalog() {
             return Some(RangeId::META);
         }
         all_ranges(&view)
             .into_iter()
             .find(|range| is_becoming_tolerant(&view, *range))
-    }
-
-    /// Whether a majority of the meta range has reported no newer catalog at some time since this node started.
-    fn has_confirmed_catalog(&self) -> bool {
-        let voters = self.catalog().meta_voters();
-        let peers = self.inner.inbound.peers.lock();
-        let agrees = |node: &&NodeId| {
-            **node == self.inner.node
-                || peers
-                    .get(*node)
-                    .is_some_and(|it| it.catalog_current_at.is_some())
-        };
-        voters.iter().filter(agrees).count() * 2 > voters.len()
     }
 
     fn is_store_filled(&self, range: RangeId) -> bool {

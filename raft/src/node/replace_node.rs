@@ -10,14 +10,12 @@ use std::time::Duration;
 use quorate_cluster::catalog::{self, CatalogView, RangeView};
 use quorate_cluster::placement::ranges_on_node;
 use quorate_cluster::replacement::with_replacement;
-use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal as wire;
 use quorate_types::{NodeId, RangeId};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::group::Group;
-use crate::node::reconcile::UpdateError;
+use crate::node::catalog_updater::UpdateError;
 use crate::node::status::node_only_request;
 use crate::node::{Inner, RaftNode};
 
@@ -29,8 +27,6 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to wait for a replacement that has just started to be detected as reachable.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// The leader reports progress after this long.
-const REPORT_AFTER: Duration = Duration::from_millis(400);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Progress of a replacement.
@@ -218,7 +214,7 @@ impl Inner {
         let deadline = Instant::now() + DETECTION_TIMEOUT;
         loop {
             for node in &candidates {
-                if self.is_connected_to(*node)
+                if self.peers.is_connected_to(*node)
                     && self
                         .request_report(*node, node_only_request())
                         .await
@@ -240,7 +236,7 @@ impl Inner {
     /// this polls until the node responds or is detected as down.
     async fn is_running(&self, node: NodeId) -> bool {
         let deadline = Instant::now() + LIVENESS_TIMEOUT;
-        while node == self.node || self.inbound.is_alive(node) {
+        while node == self.node || self.peers.is_alive(node) {
             if self
                 .request_report(node, node_only_request())
                 .await
@@ -264,7 +260,7 @@ impl Inner {
         let deadline = Instant::now() + CATALOG_TIMEOUT;
         let change =
             |base: &wire::Catalog| catalog::with_replica_replaced(base, range, old, replacement);
-        self.update_catalog(deadline, change).await?;
+        self.updater.update_catalog(deadline, change).await?;
         let mut deadline = Instant::now() + STALL_TIMEOUT;
         let mut problem = "no replica responds".to_string();
         let mut attempt = 0;
@@ -301,8 +297,7 @@ impl Inner {
 
     /// Whether a peer's data directory is valid and belongs to the cluster.
     pub(super) fn is_valid_member(&self, peer: NodeId) -> bool {
-        let peers = self.inbound.peers.lock();
-        let state = peers.get(&peer);
+        let state = self.peers.state(peer);
         // The first release does not report its disk.
         let is_non_member = state.is_some_and(|state| state.disk.id != 0 && !state.member);
         !is_non_member && self.disks.peer_fault(peer).is_none()
@@ -321,7 +316,7 @@ impl Inner {
     }
 
     fn members(&self, range: RangeId, old: NodeId) -> Vec<NodeId> {
-        let view = self.catalog.borrow().clone();
+        let view = self.catalog.current();
         let mut members = match view.range(range) {
             Some((_, range)) => range.replicas.clone(),
             None => view.meta_voters(),
@@ -337,50 +332,13 @@ impl Inner {
         request: wire::ReplaceVoter,
     ) -> Result<wire::ReplaceVoterResponse, String> {
         if to == self.node {
-            let group = self.group(range).ok_or("this node has no replica yet")?;
+            let group = self
+                .groups
+                .get(range)
+                .ok_or("this node has no replica yet")?;
             return Ok(group.serve_replace(&request).await);
         }
         let call = self.calls.request(to, range, request, STALL_TIMEOUT);
         call.await.map_err(|error| error.to_string())
-    }
-}
-
-impl Group {
-    /// The leader's part of a replacement. It is done once the new replica has caught up and votes. Until
-    /// then the response reports progress, and the work continues in the background.
-    pub(crate) async fn serve_replace(
-        self: &Arc<Self>,
-        request: &wire::ReplaceVoter,
-    ) -> wire::ReplaceVoterResponse {
-        let response = |done, problem: &str, leader: Option<NodeId>| wire::ReplaceVoterResponse {
-            done,
-            problem: problem.to_string(),
-            leader_hint: leader.map_or(0, |leader| leader.0),
-        };
-        if !self.is_leader() {
-            return response(false, "no leader", self.leader());
-        }
-        self.wake();
-        let old = node_of(request.old);
-        let (mut desired, _) = self.next_voters();
-        desired.retain(|id| node_of(*id) != old && node_of(*id) != node_of(request.with));
-        desired.insert(request.with);
-        let until = Instant::now() + REPORT_AFTER;
-        while !self.has_voters(&desired) {
-            self.start_membership_change(desired.clone());
-            if Instant::now() >= until {
-                let (matched, last_index) = self.replication_progress(Some(request.with));
-                let problem = match matched {
-                    0 => "waiting for initial data".to_string(),
-                    _ if matched < last_index => {
-                        format!("replicated {matched} of {last_index} entries")
-                    }
-                    _ => "caught up, waiting for a majority to promote it to voter".to_string(),
-                };
-                return response(false, &problem, Some(self.node));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        response(true, "", None)
     }
 }

@@ -93,7 +93,7 @@ impl Inner {
         id: u64,
         chunk: wire::SnapshotChunk,
     ) {
-        let Some(group) = self.group(range) else {
+        let Some(group) = self.groups.get(range) else {
             return self.refuse(from, range, id, "this node has no replica of the range");
         };
         match self.store_chunk(from, range, &chunk) {

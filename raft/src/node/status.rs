@@ -4,18 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::ServerState;
-use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::clock_offsets::Offset;
-use quorate_cluster::replica_ids::node_of;
-use quorate_cluster::transport::NODE;
 use quorate_cluster::version::CLUSTER_VERSION;
 use quorate_proto::internal as wire;
-use quorate_proto::v1::{NodeStatus, PeerView, ReplicaStatus};
+use quorate_proto::v1;
+use quorate_proto::v1::NodeStatus;
 use quorate_types::{NodeId, boxed_future};
 
 use crate::group::Group;
+use crate::group::report::replica_report;
 use crate::node::alarms::AlarmSubject;
 use crate::node::{Inner, RaftNode};
 
@@ -34,12 +32,6 @@ pub struct NodeLoad {
 /// Returns the current load.
 pub(crate) struct NodeLoadProbe(pub(crate) Box<dyn Fn() -> NodeLoad + Send + Sync>);
 
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Status timeout for a node that is unreachable.
-const STATUS_TIMEOUT_UNREACHABLE: Duration = Duration::from_millis(500);
-/// Status timeout with hashes, which require full range scans.
-const STATUS_HASH_TIMEOUT: Duration = Duration::from_secs(120);
-
 impl RaftNode {
     /// Reports this node and its replicas. With `hash`, includes a hash of each replica's logical state.
     pub async fn local_report(&self, hash: bool, keyspace: &str) -> wire::StatusResponse {
@@ -56,7 +48,7 @@ impl RaftNode {
         &self,
         request: &wire::StatusRequest,
     ) -> Vec<(NodeId, Option<wire::StatusResponse>)> {
-        let mut nodes = self.inner.peers();
+        let mut nodes = self.inner.peers.ids();
         nodes.push(self.inner.node);
         nodes.sort_unstable();
         let requests = nodes.into_iter().map(|node| {
@@ -90,6 +82,12 @@ impl RaftNode {
         let clock = &self.inner.clock;
         clock.age_of(clock.now()).map(|_| clock.uncertainty(None))
     }
+
+    /// The hot keys of ranges that a node leads. Empty if the node does not respond.
+    pub async fn hot_keys_of(&self, node: NodeId) -> Vec<v1::HotKey> {
+        let report = self.inner.request_report(node, node_only_request()).await;
+        report.map_or_else(Vec::new, |report| report.hot_keys)
+    }
 }
 
 /// A status request for the node only, without replicas.
@@ -111,16 +109,7 @@ impl Inner {
         if node == self.node {
             return Some(self.report(&request).await);
         }
-        let timeout = if request.hash {
-            STATUS_HASH_TIMEOUT
-        } else if self.is_connected_to(node) {
-            STATUS_TIMEOUT
-        } else {
-            // Do not let an unreachable node delay the other reports.
-            STATUS_TIMEOUT_UNREACHABLE
-        };
-        let call = self.calls.request(node, NODE, request, timeout);
-        call.await.ok()
+        self.peers.request_status(node, request).await
     }
 
     pub(crate) async fn report(&self, request: &wire::StatusRequest) -> wire::StatusResponse {
@@ -139,15 +128,15 @@ impl Inner {
             };
         }
         if request.sizes {
-            self.size_requests.record_request();
+            self.rebalancer.request_sizes();
         }
-        let view = self.catalog.borrow().clone();
+        let view = self.catalog.current();
         let mut replicas = Vec::new();
         let mut leaders = 0;
         let mut apply_lag = 0;
-        for group in self.all_groups() {
+        for group in self.groups.all() {
             let keyspace = view.range(group.range).map_or("", |(k, _)| k.name.as_str());
-            let mut report = replica_report(&group, self.flushed_bytes(&group));
+            let mut report = replica_report(&group, self.rebalancer.flushed_bytes(&group));
             leaders += u32::from(group.is_leader());
             if let Some(replica) = &report.replica {
                 apply_lag = apply_lag.max(replica.committed.saturating_sub(replica.applied));
@@ -164,7 +153,7 @@ impl Inner {
         let engine = self.engine.stats();
         let problem = self.problem().unwrap_or_else(|| self.alarms.text());
         let store = self.eventual.get();
-        let groups = self.all_groups();
+        let groups = self.groups.all();
         let is_filling = |group: &&Arc<Group>| store.is_some_and(|p| !p.is_filled(group.range));
         let filling = groups.iter().filter(is_filling).count();
         let filling = u32::try_from(filling).unwrap_or(u32::MAX);
@@ -183,7 +172,7 @@ impl Inner {
             reachable: true,
             version: env!("CARGO_PKG_VERSION").to_string(),
             uptime_seconds: self.started_at.elapsed().as_secs(),
-            ranges: u32::try_from(self.groups.read().len()).unwrap_or(u32::MAX),
+            ranges: u32::try_from(self.groups.count()).unwrap_or(u32::MAX),
             leaders,
             log_bytes: self.log.size_bytes(),
             engine_bytes: self.engine.size_bytes(),
@@ -193,7 +182,7 @@ impl Inner {
             clock_offset_ms: 0,
             hints,
             hint_bytes,
-            peers: self.peer_views(),
+            peers: self.peers.views(),
             repair_lag_ms: u64::try_from(repair_lag.as_millis()).unwrap_or(u64::MAX),
             // The requester fills this in from the catalog.
             draining: false,
@@ -210,7 +199,7 @@ impl Inner {
             replicas,
             filling,
             slice_hash: Bytes::new(),
-            hot_keys: self.hot_keys(&view),
+            hot_keys: self.rebalancer.hot_keys(&view),
             indexes: self.index_reports(&view),
             secret_keys: None,
         }
@@ -228,20 +217,6 @@ impl Inner {
             }
         });
         reports.collect()
-    }
-
-    fn peer_views(&self) -> Vec<PeerView> {
-        let view = |peer: NodeId| {
-            let view = self.liveness(peer);
-            PeerView {
-                node: peer.0,
-                phi: view.phi,
-                reachable: view.reachable,
-                steady: view.steady,
-                returns: u32::try_from(view.recoveries).unwrap_or(u32::MAX),
-            }
-        };
-        self.peers().into_iter().map(view).collect()
     }
 
     async fn add_eventual(&self, group: &Arc<Group>, report: &mut wire::ReplicaReport) {
@@ -301,47 +276,6 @@ impl RaftNode {
     /// The message of the alarm about an expired certificate, if it is raised.
     pub fn certificate_problem(&self) -> Option<String> {
         self.inner.alarms.message(AlarmSubject::CertificateExpired)
-    }
-}
-
-fn replica_report(group: &Arc<Group>, flushed_bytes: u64) -> wire::ReplicaReport {
-    let metrics = group.raft.metrics();
-    let metrics = metrics.borrow_watched();
-    // During a membership change, a new member counts as a learner: until the final configuration is
-    // committed, the range still needs the outgoing voters.
-    let configs = metrics.committed_membership_config.get_joint_config();
-    let is_voter = configs.iter().all(|voters| voters.contains(&group.id));
-    let role = match metrics.state {
-        ServerState::Leader => "leader",
-        ServerState::Follower if !is_voter => "learner",
-        ServerState::Follower => "follower",
-        ServerState::Learner => "learner",
-        ServerState::Candidate => "candidate",
-        ServerState::Shutdown => "stopped",
-    };
-    let at = group.applied();
-    let replica = ReplicaStatus {
-        node: group.node.0,
-        role: role.to_string(),
-        term: metrics.current_term,
-        applied: at.index,
-        committed: metrics.local_committed.as_ref().map_or(0, |id| id.index),
-        hash: String::new(),
-        hash_applied: 0,
-        durable: group.shared.table.durable().map_or(0, |p| p.index),
-        quiet: group.is_quiesced(),
-        eventual: None,
-        size_bytes: group.size_estimate.bytes(flushed_bytes),
-        requests_per_second: group.load.rate().round() as u64,
-    };
-    wire::ReplicaReport {
-        range: group.range.0,
-        leader: metrics.current_leader.map_or(0, |id| node_of(id).0),
-        replica: Some(replica),
-        revision: at.revision.0,
-        closed: at.closed.0,
-        measured_bytes: group.size_estimate.last_bytes(),
-        quotas: group.shared.machine.lock().prefix_usage(),
     }
 }
 

@@ -98,7 +98,8 @@ impl Inner {
         }
         // A range that needs this replica commits no later delete without these entries, so they may use the ballast.
         let is_bypassed = self
-            .group(range)
+            .groups
+            .get(range)
             .is_none_or(|it| self.throttle.space.bypasses(self.node, &it.voter_nodes()));
         let queued = self.log.stats().queued_bytes + bytes as u64;
         !is_bypassed

@@ -7,13 +7,13 @@ mod intake;
 mod reclaim;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 
 use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
 use quorate_proto::internal::SpaceReport;
 use quorate_storage::disk::Space;
 use quorate_storage::engine::SPACE_FACTOR;
-use quorate_types::{Mode, NodeId, RangeId};
+use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -32,8 +32,6 @@ const IDLE_HEARTBEATS: u64 = 10;
 pub(crate) struct DiskSpace {
     /// `None` if the disk does not report its space.
     sample: Mutex<Option<Sample>>,
-    /// Whether this node is exhausted and most others are not, so that requests should avoid it.
-    is_bypassed: AtomicBool,
     pub(super) intake: Intake,
     /// Held during a defragmentation.
     defragmenting: Arc<tokio::sync::Mutex<()>>,
@@ -55,10 +53,6 @@ impl DiskSpace {
 
     pub(super) fn report(&self) -> Option<SpaceReport> {
         self.sample.lock().map(|it| it.report)
-    }
-
-    pub(super) fn is_bypassed(&self) -> bool {
-        self.is_bypassed.load(Ordering::Relaxed)
     }
 }
 
@@ -153,11 +147,11 @@ impl Inner {
     }
 
     pub(super) fn update_space_gate(&self) {
-        let mut nodes = self.peers();
-        nodes.retain(|peer| self.is_connected_to(*peer));
+        let mut nodes = self.peers.ids();
+        nodes.retain(|peer| self.peers.is_connected_to(*peer));
         let reports = nodes
             .iter()
-            .map(|peer| (*peer, self.inbound.reports.space(*peer)));
+            .map(|peer| (*peer, self.peers.reported_space(*peer)));
         let gate = &self.throttle.space;
         gate.update(
             reports
@@ -165,9 +159,8 @@ impl Inner {
                 .collect(),
         );
         nodes.push(self.node);
-        self.disk_space
-            .is_bypassed
-            .store(gate.bypasses(self.node, &nodes), Ordering::Relaxed);
+        self.disk_health
+            .set_bypassed(gate.bypasses(self.node, &nodes));
     }
 
     fn update_space_gauges(&self) {
@@ -182,71 +175,22 @@ impl Inner {
         set("quorate_engine_used_bytes", self.engine.used_bytes());
         set("quorate_log_size_bytes", self.log.size_bytes());
     }
-
-    /// See [`RaftNode::headroom_bytes`].
-    fn headroom_bytes(&self, node: NodeId) -> u64 {
-        let report = self.throttle.space.report(node);
-        report.map_or(u64::MAX, |it| it.headroom_bytes)
-    }
-
-    /// See [`RaftNode::is_disk_full`].
-    pub(crate) fn is_disk_full(&self, node: NodeId) -> bool {
-        self.headroom_bytes(node) == 0
-    }
-
-    /// Checks that each of a range's replicas has space for a second copy of it, as far as its size is known here.
-    pub(crate) fn check_space_for_copy(&self, range: RangeId) -> Result<(), String> {
-        let size = self
-            .group(range)
-            .and_then(|it| it.size_estimate.last_bytes());
-        let bytes = size.unwrap_or(0) * SPACE_FACTOR;
-        let catalog = self.catalog.borrow().clone();
-        let mut replicas = catalog
-            .range(range)
-            .into_iter()
-            .flat_map(|(_, range)| &range.replicas);
-        match replicas.find(|node| self.headroom_bytes(**node) <= bytes) {
-            None => Ok(()),
-            Some(node) => Err(format!(
-                "node {node} has no disk space for a copy of range {range}; free some, and try again"
-            )),
-        }
-    }
-
-    /// See [`RaftNode::check_space_for_split`].
-    pub(crate) async fn check_space_for_split(&self, range: RangeId) -> Result<(), String> {
-        let mode = self
-            .catalog
-            .borrow()
-            .range(range)
-            .map(|(it, _)| it.options.mode);
-        if mode != Some(Mode::Eventual) {
-            return Ok(());
-        }
-        if let Some(group) = self
-            .group(range)
-            .filter(|_| self.throttle.space.is_active())
-        {
-            self.measure_range(&group).await;
-        }
-        self.check_space_for_copy(range)
-    }
 }
 
 impl RaftNode {
     /// The space that `node` has for new data, in bytes. Unlimited if it is unknown, or the node is unreachable.
     pub fn headroom_bytes(&self, node: NodeId) -> u64 {
-        self.inner.headroom_bytes(node)
+        self.inner.throttle.space.headroom_bytes(node)
     }
 
     /// Whether `node`, which may be this node, is reachable and has the `disk-full` alarm.
     pub fn is_disk_full(&self, node: NodeId) -> bool {
-        self.inner.is_disk_full(node)
+        self.inner.throttle.space.is_disk_full(node)
     }
 
     /// Whether the other nodes write without this one, because its disk is exhausted. Its replicas may fall behind.
     pub fn is_disk_bypassed(&self) -> bool {
-        self.inner.disk_space.is_bypassed()
+        self.inner.disk_health.is_bypassed()
     }
 
     /// Whether this node declines the data that peers send, for lack of space.
@@ -285,6 +229,6 @@ impl RaftNode {
     /// # Errors
     /// A message that names a node without the space.
     pub async fn check_space_for_split(&self, range: RangeId) -> Result<(), String> {
-        self.inner.check_space_for_split(range).await
+        self.inner.rebalancer.check_space_for_split(range).await
     }
 }

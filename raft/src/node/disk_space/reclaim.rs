@@ -30,7 +30,7 @@ impl Inner {
             .space()
             .reserve_bytes
             .max(self.log.size_bytes());
-        self.headroom_bytes(self.node) < wanted
+        self.throttle.space.headroom_bytes(self.node) < wanted
     }
 
     /// Runs until the node stops.
@@ -68,7 +68,7 @@ impl Inner {
 
     /// Flushes what the Raft groups have applied, so that their deletes and floors are in the files.
     async fn flush_groups(&self) {
-        let flushes = self.all_groups().into_iter().map(|group| async move {
+        let flushes = self.groups.all().into_iter().map(|group| async move {
             let table = group.table();
             if let Some(applied) = table.applied().filter(|it| Some(*it) != table.durable()) {
                 group.flush().await;

@@ -16,17 +16,17 @@ use tokio::time::Instant;
 
 use crate::group::Group;
 use crate::group::rebalance_state::CandidateState;
-use crate::node::Inner;
-use crate::node::reconcile::UPDATE_ATTEMPT_TIMEOUT;
+use crate::node::catalog_updater::UPDATE_ATTEMPT_TIMEOUT;
+use crate::node::rebalance::Rebalancer;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Two ranges merge if their total size is at most the split threshold divided by this. Otherwise they would
 /// soon split again.
 const MERGE_SIZE_DIVISOR: u64 = 4;
 
-impl Inner {
+impl Rebalancer {
     /// Looks for adjacent local ranges that can be merged, and starts merging the first pair.
-    pub(crate) fn merge_small_ranges(
+    pub(super) fn merge_small_ranges(
         self: &Arc<Self>,
         view: &CatalogView,
         last_check: &mut Instant,
@@ -44,7 +44,7 @@ impl Inner {
         // Any node may have assigned dots to eventual writes, so every node must be reachable.
         let mut nodes = view.nodes().iter().filter(|node| !node.removed);
         let can_merge_mixed = view.cluster_version() >= MIXED_MERGES_VERSION
-            && nodes.all(|node| self.is_connected_to(node.id));
+            && nodes.all(|node| self.peers.is_connected_to(node.id));
         let is_mergeable = |keyspace: &&KeyspaceView| {
             let mode = keyspace.options.mode;
             let is_supported = mode == Mode::Strong || mode == Mode::Mixed && can_merge_mixed;
@@ -90,11 +90,11 @@ impl Inner {
     fn neighbours(&self, left: &RangeView, right: &RangeView) -> Option<[Arc<Group>; 2]> {
         let both = left.replicas.iter().copied();
         let mut both =
-            both.filter(|node| right.replicas.contains(node) && self.is_connected_to(*node));
+            both.filter(|node| right.replicas.contains(node) && self.peers.is_connected_to(*node));
         if both.next() != Some(self.node) {
             return None;
         }
-        let groups = [self.group(left.id)?, self.group(right.id)?];
+        let groups = [self.groups.get(left.id)?, self.groups.get(right.id)?];
         let is_free = |group: &Arc<Group>| !group.move_state.is_busy.load(Ordering::Relaxed);
         groups.iter().all(is_free).then_some(groups)
     }
@@ -121,17 +121,20 @@ impl Inner {
             keyspace.name.clone(),
             keyspace.id.0,
         );
-        self.spawn_step(&left, move |inner, group| async move {
+        self.spawn_step(&left, move |rebalancer, group| async move {
             let range = group.range;
-            if !inner.is_load_mergeable(&name, [&group, &neighbour]).await {
+            if !rebalancer
+                .is_load_mergeable(&name, [&group, &neighbour])
+                .await
+            {
                 // The merged range would soon split again. Retry after another calm period.
                 group.merge_idleness.reset();
                 return;
             }
             tracing::info!(%range, "merging small range with its neighbour");
             let change = |base: &wire::Catalog| with_merge(base, keyspace, &at);
-            let deadline = Instant::now() + inner.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-            if let Err(error) = inner.update_catalog(deadline, change).await {
+            let deadline = Instant::now() + rebalancer.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+            if let Err(error) = rebalancer.updater.update_catalog(deadline, change).await {
                 tracing::debug!(%range, %error, "failed to start merge of small ranges");
             }
         });

@@ -20,8 +20,8 @@ use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::group::Group;
-use crate::node::Inner;
-use crate::node::reconcile::{UPDATE_ATTEMPT_TIMEOUT, UpdateError};
+use crate::node::catalog_updater::{UPDATE_ATTEMPT_TIMEOUT, UpdateError};
+use crate::node::rebalance::Rebalancer;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause after a measurement, as a multiple of its duration.
@@ -42,9 +42,9 @@ impl Default for NextMeasurement {
     }
 }
 
-impl Inner {
+impl Rebalancer {
     /// Measures the largest split candidate that this node leads, and splits it if it is too large.
-    pub(crate) fn split_large_ranges(self: &Arc<Self>, view: &CatalogView) {
+    pub(super) fn split_large_ranges(self: &Arc<Self>, view: &CatalogView) {
         let mut next = self.next_measurement.0.lock();
         if next.is_none_or(|next| Instant::now() < next) {
             return;
@@ -65,20 +65,20 @@ impl Inner {
             return;
         };
         *next = None;
-        self.spawn_step(&group, move |inner, group| async move {
+        self.spawn_step(&group, move |rebalancer, group| async move {
             let started = Instant::now();
-            let halves = inner.measure_range(&group).await;
+            let halves = rebalancer.measure_range(&group).await;
             let pause = PAUSE_MAX.min(started.elapsed() * PAUSE_FACTOR);
-            *inner.next_measurement.0.lock() = Some(Instant::now() + pause);
+            *rebalancer.next_measurement.0.lock() = Some(Instant::now() + pause);
             if let Some(halves) = halves.filter(|halves| halves.bytes >= max) {
-                inner.split_large(&group, halves).await;
+                rebalancer.split_large(&group, halves).await;
             }
         });
     }
 
     /// The ranges that this node leads and that are currently eligible for an automatic split, in the
     /// keyspaces for which `is_enabled` holds.
-    pub(crate) fn ranges_to_split(
+    pub(super) fn ranges_to_split(
         &self,
         view: &CatalogView,
         is_enabled: fn(&CatalogView, &KeyspaceView) -> bool,
@@ -91,7 +91,7 @@ impl Inner {
         let stable = split
             .flat_map(|keyspace| &keyspace.ranges)
             .filter(|range| !range.lineage.is_changing());
-        let groups = stable.filter_map(|range| self.group(range.id));
+        let groups = stable.filter_map(|range| self.groups.get(range.id));
         let is_free = |group: &Arc<Group>| !group.move_state.is_busy.load(Ordering::Relaxed);
         groups
             .filter(|group| group.is_leader() && is_free(group))
@@ -100,18 +100,21 @@ impl Inner {
 
     /// Starts a split in the catalog. `at` is the first encoded key of the right half. If it falls among
     /// colocated keys, the split point moves to their boundary.
-    pub(crate) async fn split_at(&self, range: RangeId, at: &[u8]) -> Result<(), UpdateError> {
+    pub(super) async fn split_at(&self, range: RangeId, at: &[u8]) -> Result<(), UpdateError> {
         let has_space = self.check_space_for_split(range).await;
         has_space.map_err(|problem| UpdateError::Refused(CatalogError::Refused(problem)))?;
-        let view = self.catalog.borrow().clone();
+        let view = self.catalog.current();
         let boundary = view.range(range).and_then(|(keyspace, range)| {
             nearest_split_key(&keyspace.colocation_separator, &range.interval, at)
         });
         // If there is no such boundary, the catalog rejects the split with a reason.
         let at = boundary.as_deref().unwrap_or(at);
         let change = |base: &wire::Catalog| with_split(base, range, at);
-        let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-        self.update_catalog(deadline, change).await.map(drop)
+        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+        self.updater
+            .update_catalog(deadline, change)
+            .await
+            .map(drop)
     }
 
     async fn split_large(&self, group: &Group, halves: SplitPoint) {

@@ -9,7 +9,7 @@ use quorate_cluster::catalog::CatalogView;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
-use crate::node::Inner;
+use crate::node::peers::Peers;
 
 /// A longer time between two measurements means that this process was suspended, and counts only this much.
 const STEP_MAX: Duration = Duration::from_secs(5);
@@ -23,21 +23,18 @@ pub(crate) struct Downtimes {
 
 impl Downtimes {
     /// Adds the time since the last call.
-    pub(crate) fn measure(&mut self, inner: &Inner, view: &CatalogView) {
+    pub(crate) fn measure(&mut self, peers: &Peers, view: &CatalogView) {
         let previous = self.measured_at.replace(Instant::now());
         let step = previous.map_or(Duration::ZERO, |at| at.elapsed().min(STEP_MAX));
         let voters = view.replicas(RangeId::META);
         let has_majority = voters
             .iter()
-            .filter(|it| inner.is_connected_to(**it))
+            .filter(|it| peers.is_connected_to(**it))
             .count()
             * 2
             > voters.len();
         for node in view.nodes() {
-            if node.removed
-                || inner.is_connected_to(node.id)
-                || inner.inbound.routes.get(node.id).is_some()
-            {
+            if node.removed || peers.is_connected_to(node.id) || peers.is_relayed(node.id) {
                 self.by_node.remove(&node.id);
             } else if has_majority {
                 *self.by_node.entry(node.id).or_default() += step;
@@ -45,9 +42,14 @@ impl Downtimes {
         }
     }
 
-    /// A node that has died or returned, unknown to the catalog.
-    pub(crate) fn changed_node(&self, inner: &Inner, view: &CatalogView) -> Option<NodeId> {
-        let limit = inner.options.rebuild_after;
+    /// A node that has died or returned, unknown to the catalog. A node dies after a downtime of `limit`,
+    /// unless that is zero.
+    pub(crate) fn changed_node(
+        &self,
+        peers: &Peers,
+        view: &CatalogView,
+        limit: Duration,
+    ) -> Option<NodeId> {
         let overdue = self
             .by_node
             .iter()
@@ -60,7 +62,7 @@ impl Downtimes {
             view.dead_nodes()
                 .iter()
                 .copied()
-                .find(|node| inner.is_connected_to(*node))
+                .find(|node| peers.is_connected_to(*node))
         })
     }
 }

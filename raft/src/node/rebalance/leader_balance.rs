@@ -13,7 +13,7 @@ use quorate_cluster::replica_ids::node_of;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
-use crate::node::Inner;
+use crate::node::rebalance::Rebalancer;
 
 /// Interval between checks, long enough for heartbeats to reflect the previous round's transfers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -47,10 +47,10 @@ impl LeaderCounts {
     }
 }
 
-impl Inner {
+impl Rebalancer {
     /// Counts the ranges that this node leads, and transfers some of them if leadership is unbalanced.
-    pub(crate) fn balance_leaders(self: &Arc<Self>, view: &CatalogView, last_check: &mut Instant) {
-        let led = self.all_groups().into_iter().filter(|g| g.is_leader());
+    pub(super) fn balance_leaders(self: &Arc<Self>, view: &CatalogView, last_check: &mut Instant) {
+        let led = self.groups.all().into_iter().filter(|g| g.is_leader());
         let led: Vec<_> = led.filter(|group| group.range != RangeId::META).collect();
         let count = u32::try_from(led.len()).unwrap_or(u32::MAX);
         self.leader_count.store(count, Ordering::Relaxed);
@@ -58,13 +58,16 @@ impl Inner {
             return;
         }
         *last_check = Instant::now();
-        let peers = self.inbound.peers.lock();
-        let reported = peers
-            .iter()
-            .map(|(node, peer)| (*node, f64::from(peer.leader_count)));
-        let mut leader_counts =
-            LeaderCounts(reported.chain([(self.node, f64::from(count))]).collect());
-        drop(peers);
+        let counts = self
+            .peers
+            .leader_counts()
+            .into_iter()
+            .chain([(self.node, count)]);
+        let mut leader_counts = LeaderCounts(
+            counts
+                .map(|(node, count)| (node, f64::from(count)))
+                .collect(),
+        );
         let weight = |node: NodeId| {
             let known = view.node(node).filter(|known| !known.draining);
             known.map_or(0.0, |known| f64::from(known.weight))
@@ -83,15 +86,15 @@ impl Inner {
             let least_loaded_in = |region: &str| {
                 let eligible = group.raft.voter_ids().map(node_of).filter(|node| {
                     let is_alive = *node != self.node
-                        && self.inbound.is_stably_connected(*node)
-                        && self.is_healthy(*node);
+                        && self.peers.is_stably_connected(*node)
+                        && self.peers.is_healthy(*node);
                     let is_in_region = view.region_of(*node) == region;
                     is_alive
                         && is_in_region
                         && weight(*node) > 0.0
                         && group.is_nearly_caught_up(*node)
                         && !group.may_lag_in_apply(*node)
-                        && self.can_lead(&group, *node)
+                        && self.peers.can_lead(&group, *node)
                 });
                 let led = |node: &NodeId| {
                     leader_counts.0.get(node).copied().unwrap_or(0.0) / weight(*node)

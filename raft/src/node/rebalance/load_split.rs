@@ -8,12 +8,10 @@ use bytes::Bytes;
 use quorate_cluster::catalog::CatalogView;
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
-use quorate_types::NodeId;
 use tokio::time::Instant;
 
 use crate::group::Group;
-use crate::node::status::node_only_request;
-use crate::node::{Inner, RaftNode};
+use crate::node::rebalance::Rebalancer;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A range is split once it has been busy for this long.
@@ -23,10 +21,10 @@ const MERGE_LOAD_DIVISOR: u64 = 2;
 /// Maximum hot keys that a node reports. Those with the most requests are kept.
 const HOT_KEYS_MAX: usize = 64;
 
-impl Inner {
+impl Rebalancer {
     /// Updates the request rate of every local replica, and starts splitting the busiest range that this node
     /// leads.
-    pub(crate) fn split_busy_ranges(
+    pub(super) fn split_busy_ranges(
         self: &Arc<Self>,
         view: &CatalogView,
         last_check: &mut Instant,
@@ -35,7 +33,7 @@ impl Inner {
             return;
         }
         *last_check = Instant::now();
-        for group in self.all_groups() {
+        for group in self.groups.all() {
             group.load.update_rate(self.options.range_max_requests);
         }
         let busy = self
@@ -46,8 +44,8 @@ impl Inner {
         let busiest =
             candidates.max_by(|(_, one), (_, other)| one.load.rate().total_cmp(&other.load.rate()));
         if let Some((split_key, group)) = busiest {
-            self.spawn_step(&group, move |inner, group| async move {
-                inner.split_busy(&group, &split_key).await;
+            self.spawn_step(&group, move |rebalancer, group| async move {
+                rebalancer.split_busy(&group, &split_key).await;
             });
         }
     }
@@ -63,7 +61,7 @@ impl Inner {
     }
 
     /// Whether two adjacent ranges have little enough load to merge, according to their leaders.
-    pub(crate) async fn is_load_mergeable(&self, keyspace: &str, ranges: [&Group; 2]) -> bool {
+    pub(super) async fn is_load_mergeable(&self, keyspace: &str, ranges: [&Group; 2]) -> bool {
         let mut requests = 0;
         for group in ranges {
             let Some(leader) = group.leader() else {
@@ -73,8 +71,7 @@ impl Inner {
                 keyspace: keyspace.to_owned(),
                 ..wire::StatusRequest::default()
             };
-            let report = self.request_report(leader, request).await;
-            let mut replicas = report.into_iter().flat_map(|report| report.replicas);
+            let mut replicas = self.replica_reports(leader, request).await.into_iter();
             let reported = replicas.find(|reported| reported.range == group.range.0);
             let Some(replica) = reported.and_then(|reported| reported.replica) else {
                 return false;
@@ -86,7 +83,7 @@ impl Inner {
 
     /// The hot keys of ranges that this node leads, busiest first.
     pub(crate) fn hot_keys(&self, view: &CatalogView) -> Vec<v1::HotKey> {
-        let groups = self.all_groups().into_iter();
+        let groups = self.groups.all().into_iter();
         let hot = groups
             .filter(|group| group.is_leader())
             .filter_map(|group| {
@@ -111,12 +108,4 @@ impl Inner {
 /// The hot key's requests per second.
 fn key_request_rate(hot: &v1::HotKey) -> f64 {
     hot.share * hot.range_requests_per_second as f64
-}
-
-impl RaftNode {
-    /// The hot keys of ranges that a node leads. Empty if the node does not respond.
-    pub async fn hot_keys_of(&self, node: NodeId) -> Vec<v1::HotKey> {
-        let report = self.inner.request_report(node, node_only_request()).await;
-        report.map_or_else(Vec::new, |report| report.hot_keys)
-    }
 }

@@ -6,24 +6,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::catalog::{CatalogView, RangeView};
 use quorate_cluster::merges::{next_aligning_move, with_log_held, with_merge_aborted};
 use quorate_cluster::moves::with_move;
 use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal as wire;
-use quorate_proto::internal::{Command, Heir, Hold, KeySpan, RangeMerge, command};
+use quorate_proto::internal::{Command, Hold, RangeMerge, command};
 use quorate_types::causal::Dots;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Mode, RangeId};
 use tokio::time::Instant;
 
-use crate::consensus::state_machine::members_record;
-use crate::consensus::types::Membership;
 use crate::group::Group;
 use crate::group::new_quotas::if_limited;
-use crate::machine::merged_meta;
-use crate::node::{Inner, StartError};
+use crate::node::rebalance::Rebalancer;
 
 /// Maximum time for all replicas to reach the `Hold` entry. After that the merge is aborted, because
 /// cross-range transactions are blocked meanwhile.
@@ -34,9 +30,9 @@ const ABSORB_TIMEOUT: Duration = Duration::from_secs(15);
 const COLOCATE_TIMEOUT: Duration = Duration::from_secs(600);
 const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Inner {
+impl Rebalancer {
     /// On the leader of either range, takes the next step of a merge whose result has no ID yet.
-    pub(crate) fn prepare_merge(
+    pub(super) fn prepare_merge(
         self: &Arc<Self>,
         group: &Arc<Group>,
         view: &CatalogView,
@@ -122,7 +118,7 @@ impl Inner {
 
     /// Whether a range's log, as applied on this node, has absorbed all old dots of a merge.
     fn has_absorbed_old_dots(&self, range: RangeId, merge: &RangeMerge) -> bool {
-        let (Some(group), Ok(dots)) = (self.group(range), Dots::from_bytes(&merge.old_names))
+        let (Some(group), Ok(dots)) = (self.groups.get(range), Dots::from_bytes(&merge.old_names))
         else {
             return false;
         };
@@ -132,7 +128,7 @@ impl Inner {
     fn all_nearly_caught_up(&self, group: &Group, voters: &BTreeSet<u64>) -> bool {
         voters.iter().all(|id| {
             let node = node_of(*id);
-            node == self.node || self.inbound.is_alive(node) && group.is_nearly_caught_up(node)
+            node == self.node || self.peers.is_alive(node) && group.is_nearly_caught_up(node)
         })
     }
 
@@ -166,7 +162,7 @@ impl Inner {
         if !hold.is_held() {
             return false;
         }
-        let view = self.catalog.borrow().clone();
+        let view = self.catalog.current();
         let lineage = view
             .range(group.range)
             .map(|(_, range_view)| &range_view.lineage);
@@ -181,73 +177,5 @@ impl Inner {
             self.propose_hold(group, hold.number(), true);
         }
         true
-    }
-
-    /// Creates the merged range once both ranges have ended on this node.
-    pub(crate) async fn merge_ranges(
-        &self,
-        successor: &RangeView,
-        parents: [RangeId; 2],
-    ) -> Result<(), StartError> {
-        let [Some(left), Some(right)] = parents.map(|parent| self.group(parent)) else {
-            return Ok(());
-        };
-        if ![&left, &right]
-            .iter()
-            .all(|one| one.table().is_awaiting_merge())
-        {
-            return Ok(());
-        }
-        let range = successor.id;
-        let engine = |source| StartError::Engine { range, source };
-        let restore = |source| StartError::Restore { range, source };
-        let stored = |group: &Group| {
-            let (start, end) = group.table().interval();
-            let records = group.table().meta_scan(b"").map_err(engine)?;
-            Ok((KeySpan { start, end }, records))
-        };
-        let both = [stored(&left)?, stored(&right)?];
-        // The `End` entry is the same on all nodes, whatever follows it in either log.
-        let ended = left
-            .shared
-            .machine
-            .lock()
-            .ended()
-            .cloned()
-            .unwrap_or_default();
-        let span = Heir {
-            range: range.0,
-            start: successor.interval.start.clone(),
-            end: successor.interval.end.clone(),
-        };
-        let meta = merged_meta(both, &span);
-        let mut meta = meta.map_err(|error| restore(std::io::Error::other(error)))?;
-        let members: BTreeSet<u64> = ended.members.into_iter().collect();
-        meta.push(members_record(Membership::new_with_defaults(
-            vec![members],
-            [],
-        )));
-        let merged_range = quorate_storage::engine::Successor {
-            range: range.0,
-            interval: (span.start, span.end),
-            meta,
-        };
-        let merged = self.engine.merge(merged_range, left.table(), right.table());
-        merged.await.map_err(engine)
-    }
-}
-
-impl Group {
-    /// Whether all voters have the entry at `index`.
-    fn all_have_index(&self, index: u64, voters: &BTreeSet<u64>) -> bool {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let Some(replication) = &metrics.replication else {
-            return false;
-        };
-        voters.iter().filter(|id| **id != self.id).all(|id| {
-            let matched = replication.get(id).and_then(Option::as_ref);
-            matched.is_some_and(|matched| matched.index >= index)
-        })
     }
 }

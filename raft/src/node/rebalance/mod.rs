@@ -1,15 +1,157 @@
 //! Changes to the shape and placement of ranges: splits, merges, replica moves and leader placement, and the
 //! size and cost measurements that drive them. Each group's state for these is in `group::rebalance_state`.
 
-pub(crate) mod auto_merge;
-pub(crate) mod auto_split;
-pub(crate) mod dead_nodes;
-pub(crate) mod leader_balance;
-pub(crate) mod load_split;
-pub(crate) mod merges;
-pub(crate) mod missed_splits;
-pub(crate) mod moves;
-pub(crate) mod quota_merge;
-pub(crate) mod range_costs;
-pub(crate) mod range_sizes;
-pub(crate) mod splits;
+mod auto_merge;
+mod auto_split;
+mod dead_nodes;
+mod leader_balance;
+mod leader_transfer;
+mod load_split;
+mod merges;
+mod moves;
+mod quota_merge;
+mod range_costs;
+mod range_sizes;
+mod splits;
+mod voters;
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use quorate_cluster::catalog::{CatalogError, CatalogView};
+use quorate_proto::internal as wire;
+use quorate_types::NodeId;
+use tokio::time::Instant;
+
+use crate::group::Group;
+use crate::group::backpressure::WriteThrottle;
+use crate::node::RaftNodeOptions;
+use crate::node::catalog::CatalogStore;
+use crate::node::catalog_updater::{CatalogUpdater, UPDATE_ATTEMPT_TIMEOUT};
+use crate::node::groups::Groups;
+use crate::node::handlers::EventualHandler;
+use crate::node::peers::Peers;
+use crate::node::rebalance::auto_split::NextMeasurement;
+use crate::node::rebalance::dead_nodes::Downtimes;
+use crate::node::rebalance::range_costs::Surveys;
+use crate::node::rebalance::range_sizes::SizeRequests;
+
+/// A catalog change that completes a step.
+type CatalogChange =
+    Box<dyn Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync>;
+
+/// When each periodic scan of all ranges last ran. These scans are slow if there are many ranges.
+pub(crate) struct LastChecks {
+    voters: Instant,
+    leaders: Instant,
+    moves: Instant,
+    merges: Instant,
+    load: Instant,
+    surveys: Surveys,
+    downtimes: Downtimes,
+}
+
+impl Default for LastChecks {
+    fn default() -> LastChecks {
+        let now = Instant::now();
+        LastChecks {
+            voters: now,
+            leaders: now,
+            moves: now,
+            merges: now,
+            load: now,
+            surveys: Surveys::default(),
+            downtimes: Downtimes::default(),
+        }
+    }
+}
+
+/// Decides on splits, merges, moves and leadership transfers, and takes the leader's steps for them. It acts
+/// through the catalog and the Raft logs, and never opens or closes a replica.
+pub(crate) struct Rebalancer {
+    node: NodeId,
+    options: Arc<RaftNodeOptions>,
+    groups: Arc<Groups>,
+    catalog: Arc<CatalogStore>,
+    peers: Arc<Peers>,
+    updater: Arc<CatalogUpdater>,
+    throttle: Arc<WriteThrottle>,
+    eventual: Arc<OnceLock<Arc<dyn EventualHandler>>>,
+    next_measurement: NextMeasurement,
+    size_requests: SizeRequests,
+    leader_count: AtomicU32,
+}
+
+impl Rebalancer {
+    pub(crate) fn new(
+        options: Arc<RaftNodeOptions>,
+        groups: Arc<Groups>,
+        catalog: Arc<CatalogStore>,
+        peers: Arc<Peers>,
+        updater: Arc<CatalogUpdater>,
+        throttle: Arc<WriteThrottle>,
+        eventual: Arc<OnceLock<Arc<dyn EventualHandler>>>,
+    ) -> Rebalancer {
+        Rebalancer {
+            node: NodeId(options.node.id),
+            options,
+            groups,
+            catalog,
+            peers,
+            updater,
+            throttle,
+            eventual,
+            next_measurement: NextMeasurement::default(),
+            size_requests: SizeRequests::default(),
+            leader_count: AtomicU32::new(0),
+        }
+    }
+
+    /// The number of ranges that this node leads, as of the last round.
+    pub(crate) fn leader_count(&self) -> u32 {
+        self.leader_count.load(Ordering::Relaxed)
+    }
+
+    /// Takes the next step of each change in progress, and starts the changes that are due.
+    pub(crate) async fn run_round(
+        self: &Arc<Self>,
+        view: &CatalogView,
+        last_checks: &mut LastChecks,
+    ) {
+        self.reconcile_voters(view, &mut last_checks.voters);
+        self.advance_splits(view);
+        self.split_large_ranges(view);
+        self.split_busy_ranges(view, &mut last_checks.load);
+        self.measure_requested_sizes();
+        self.merge_small_ranges(view, &mut last_checks.merges);
+        self.merge_for_quotas(view);
+        self.balance_leaders(view, &mut last_checks.leaders);
+        self.finish_handoffs(view).await;
+        self.track_nodes(view, &mut last_checks.downtimes).await;
+        self.start_moves(view, &mut last_checks.moves, &mut last_checks.surveys)
+            .await;
+    }
+
+    /// Runs a background step for a group, and marks the group as busy until it finishes.
+    fn spawn_step<F: Future<Output = ()> + Send>(
+        self: &Arc<Self>,
+        group: &Arc<Group>,
+        work: impl FnOnce(Arc<Rebalancer>, Arc<Group>) -> F + Send + 'static,
+    ) {
+        group.move_state.is_busy.store(true, Ordering::Relaxed);
+        let (rebalancer, group) = (self.clone(), group.clone());
+        tokio::spawn(async move {
+            work(rebalancer, group.clone()).await;
+            group.move_state.is_busy.store(false, Ordering::Relaxed);
+        });
+    }
+
+    fn update_catalog_in_background(self: &Arc<Self>, group: &Arc<Group>, change: CatalogChange) {
+        self.spawn_step(group, |rebalancer, group| async move {
+            let deadline = Instant::now() + rebalancer.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+            if let Err(error) = rebalancer.updater.update_catalog(deadline, change).await {
+                tracing::debug!(range = %group.range, %error, "failed to update the catalog");
+            }
+        });
+    }
+}

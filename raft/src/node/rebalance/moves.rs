@@ -24,10 +24,10 @@ use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
 use crate::group::Group;
-use crate::node::Inner;
+use crate::node::catalog_updater::UPDATE_ATTEMPT_TIMEOUT;
+use crate::node::rebalance::Rebalancer;
 use crate::node::rebalance::dead_nodes::Downtimes;
 use crate::node::rebalance::range_costs::Surveys;
-use crate::node::reconcile::UPDATE_ATTEMPT_TIMEOUT;
 
 /// A move is aborted if the target node is unreachable, or its disk is full, for this long.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,14 +37,10 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between rebalancing checks while no range is moving.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A catalog change that completes a step.
-pub(crate) type CatalogChange =
-    Box<dyn Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync>;
-
-impl Inner {
+impl Rebalancer {
     /// Takes the next step of a move, on the range's leader. `voters` are the current voters, mapped to their
     /// nodes' current disks.
-    pub(crate) fn advance_move(
+    pub(super) fn advance_move(
         self: &Arc<Self>,
         group: &Arc<Group>,
         view: &CatalogView,
@@ -61,9 +57,9 @@ impl Inner {
         let range = group.range;
         if from == self.node && voters.len() > 1 {
             // Transfer leadership first. Removing the leader would make clients wait for an election.
-            return self.spawn_step(group, |inner, group| async move {
+            return self.spawn_step(group, |rebalancer, group| async move {
                 let deadline = Instant::now() + TRANSFER_TIMEOUT;
-                inner.transfer_group_leadership(&group, deadline).await;
+                rebalancer.transfer_group_leadership(&group, deadline).await;
             });
         }
         if current.term != term {
@@ -87,13 +83,13 @@ impl Inner {
             // The joint configuration needs a majority of the remaining voters.
             let reachable = desired
                 .iter()
-                .filter(|id| self.is_connected_to(node_of(**id)));
+                .filter(|id| self.peers.is_connected_to(node_of(**id)));
             (reachable.count() * 2 > desired.len(), false)
         } else {
             // The new replica may become leader before the old one is removed.
             let is_removed = view.node(to).is_none_or(|node| node.removed) || view.is_dead(to);
             (
-                self.is_connected_to(to) && !self.is_disk_full(to),
+                self.peers.is_connected_to(to) && !self.throttle.space.is_disk_full(to),
                 is_removed,
             )
         };
@@ -117,35 +113,8 @@ impl Inner {
         }
     }
 
-    /// Runs a background step for a group, and marks the group as busy until it finishes.
-    pub(crate) fn spawn_step<F: Future<Output = ()> + Send>(
-        self: &Arc<Self>,
-        group: &Arc<Group>,
-        work: impl FnOnce(Arc<Inner>, Arc<Group>) -> F + Send + 'static,
-    ) {
-        group.move_state.is_busy.store(true, Ordering::Relaxed);
-        let (inner, group) = (self.clone(), group.clone());
-        tokio::spawn(async move {
-            work(inner, group.clone()).await;
-            group.move_state.is_busy.store(false, Ordering::Relaxed);
-        });
-    }
-
-    pub(crate) fn update_catalog_in_background(
-        self: &Arc<Self>,
-        group: &Arc<Group>,
-        change: CatalogChange,
-    ) {
-        self.spawn_step(group, |inner, group| async move {
-            let deadline = Instant::now() + inner.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-            if let Err(error) = inner.update_catalog(deadline, change).await {
-                tracing::debug!(range = %group.range, %error, "failed to update the catalog");
-            }
-        });
-    }
-
     /// Records in the catalog the copies, fills and handoffs that this node has completed.
-    pub(crate) async fn finish_handoffs(&self, view: &CatalogView) {
+    pub(super) async fn finish_handoffs(&self, view: &CatalogView) {
         let Some(eventual) = self.eventual.get() else {
             return;
         };
@@ -188,8 +157,8 @@ impl Inner {
         };
         let finished = Vec::from_iter(finished);
         let change = |base: &wire::Catalog| apply_batch(base, &finished, finish);
-        let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-        if let Err(error) = self.update_catalog(deadline, change).await {
+        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+        if let Err(error) = self.updater.update_catalog(deadline, change).await {
             tracing::debug!(%error, "failed to record completed handoffs in the catalog");
         }
     }
@@ -207,23 +176,24 @@ impl Inner {
             }
             next.clone()
         };
-        let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-        let updated = self.update_catalog(deadline, change).await;
+        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+        let updated = self.updater.update_catalog(deadline, change).await;
         updated
             .inspect_err(|error| tracing::debug!(%error, "failed to update the catalog"))
             .is_ok()
     }
 
     /// On the meta leader, records which nodes are dead, and raises replication factors with the cluster's size.
-    pub(crate) async fn track_nodes(&self, view: &CatalogView, downtimes: &mut Downtimes) {
-        downtimes.measure(self, view);
+    pub(super) async fn track_nodes(&self, view: &CatalogView, downtimes: &mut Downtimes) {
+        downtimes.measure(&self.peers, view);
         if !self
-            .group(RangeId::META)
+            .groups
+            .get(RangeId::META)
             .is_some_and(|meta| meta.is_leader())
         {
             return;
         }
-        if let Some(node) = downtimes.changed_node(self, view)
+        if let Some(node) = downtimes.changed_node(&self.peers, view, self.options.rebuild_after)
             && let Ok(next) = with_dead(view.wire(), node, !view.is_dead(node))
         {
             if self.replace_catalog(view, Ok(next)).await && !view.is_dead(node) {
@@ -237,13 +207,16 @@ impl Inner {
     }
 
     /// On the meta leader, starts moves that repair ranges, empty draining nodes and balance the others.
-    pub(crate) async fn start_moves(
+    pub(super) async fn start_moves(
         self: &Arc<Self>,
         view: &CatalogView,
         last_check: &mut Instant,
         surveys: &mut Surveys,
     ) {
-        let is_leader = self.group(RangeId::META).is_some_and(|g| g.is_leader());
+        let is_leader = self
+            .groups
+            .get(RangeId::META)
+            .is_some_and(|g| g.is_leader());
         if !is_leader {
             *surveys = Surveys::default();
             return;
@@ -261,8 +234,10 @@ impl Inner {
         }
         let mut costs = surveys.costs().cloned().unwrap_or_default();
         let nodes = view.nodes().iter().map(|node| node.id);
-        costs.full_nodes = nodes.filter(|node| self.is_disk_full(*node)).collect();
-        let planned = plan_moves(view, &costs, |node| self.is_connected_to(node));
+        costs.full_nodes = nodes
+            .filter(|node| self.throttle.space.is_disk_full(*node))
+            .collect();
+        let planned = plan_moves(view, &costs, |node| self.peers.is_connected_to(node));
         // Wait for costs: balancing by count alone would undo the previous leader's cost-based placement.
         let is_required = |planned_move: &PlannedMove| {
             let source = view.node(planned_move.from);

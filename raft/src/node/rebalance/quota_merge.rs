@@ -10,16 +10,16 @@ use quorate_cluster::merges::with_merge;
 use quorate_proto::internal as wire;
 use quorate_types::Mode;
 
-use crate::node::Inner;
+use crate::node::rebalance::Rebalancer;
 
-impl Inner {
+impl Rebalancer {
     /// Starts the merges that quotas are waiting for and whose left range this node leads.
-    pub(crate) fn merge_for_quotas(self: &Arc<Self>, view: &CatalogView) {
+    pub(super) fn merge_for_quotas(self: &Arc<Self>, view: &CatalogView) {
         let keyspaces = view.keyspaces().iter();
         for keyspace in keyspaces.filter(|keyspace| view.is_merging_for_quota(keyspace)) {
             for [left, right] in keyspace.ranges.as_chunks().0 {
                 let is_ready = |range| self.can_merge_now(view, keyspace, range);
-                let Some(group) = self.group(left.id).filter(|group| group.is_leader()) else {
+                let Some(group) = self.groups.get(left.id).filter(|group| group.is_leader()) else {
                     continue;
                 };
                 let is_busy = group.move_state.is_busy.load(Ordering::Relaxed);
@@ -45,6 +45,6 @@ impl Inner {
         let mut needed = nodes.filter(|node| is_mixed || range.replicas.contains(&node.id));
         !range.lineage.is_changing()
             && range.has_no_pending_move()
-            && needed.all(|node| self.is_connected_to(node.id))
+            && needed.all(|node| self.peers.is_connected_to(node.id))
     }
 }

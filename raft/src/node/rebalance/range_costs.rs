@@ -13,7 +13,7 @@ use quorate_types::RangeId;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::node::{Inner, RaftNode};
+use crate::node::rebalance::Rebalancer;
 
 /// Interval between surveys, and between the initial surveys while sizes are being measured.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
@@ -63,7 +63,12 @@ impl Surveys {
 
     /// Processes a finished survey, or starts one if it is due. `is_urgent` means that moves are waiting for
     /// the first result.
-    pub(crate) fn poll(&mut self, inner: &Arc<Inner>, view: &CatalogView, is_urgent: bool) {
+    pub(crate) fn poll(
+        &mut self,
+        rebalancer: &Arc<Rebalancer>,
+        view: &CatalogView,
+        is_urgent: bool,
+    ) {
         if let Some(in_flight) = &mut self.in_flight {
             let Some(reports) = in_flight.now_or_never() else {
                 return;
@@ -71,8 +76,8 @@ impl Surveys {
             self.in_flight = None;
             self.record_reports(view, &reports.unwrap_or_default());
             self.compute_costs(
-                inner.options.range_max_bytes,
-                inner.options.range_max_requests,
+                rebalancer.options.range_max_bytes,
+                rebalancer.options.range_max_requests,
             );
         }
         let is_first = self.costs.is_none() && (is_urgent || self.count > 0);
@@ -85,18 +90,22 @@ impl Surveys {
             return;
         }
         self.last = Instant::now();
-        let node = RaftNode {
-            inner: inner.clone(),
-        };
+        let rebalancer = rebalancer.clone();
         self.in_flight = Some(tokio::spawn(async move {
             let request = StatusRequest {
                 sizes: true,
                 ..StatusRequest::default()
             };
-            let reports = node.reports(&request).await.into_iter();
-            reports
-                .filter_map(|(_, report)| report)
-                .flat_map(|report| report.replicas)
+            let mut nodes = rebalancer.peers.ids();
+            nodes.push(rebalancer.node);
+            nodes.sort_unstable();
+            let requests = nodes
+                .into_iter()
+                .map(|node| rebalancer.replica_reports(node, request.clone()));
+            futures::future::join_all(requests)
+                .await
+                .into_iter()
+                .flatten()
                 .collect()
         }));
     }

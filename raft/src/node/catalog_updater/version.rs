@@ -15,22 +15,18 @@ use quorate_proto::internal as wire;
 use quorate_types::NodeId;
 use tokio::time::Instant;
 
-use crate::node::reconcile::{UPDATE_ATTEMPT_TIMEOUT, UpdateError};
-use crate::node::{Inner, RaftNode};
+use crate::node::catalog_updater::{CatalogUpdater, UPDATE_ATTEMPT_TIMEOUT, UpdateError};
 
-impl RaftNode {
-    /// Raises the cluster version to the highest that all nodes support, after which no node can be
-    /// downgraded. Does nothing if the cluster already has that version. Returns the cluster version.
-    ///
-    /// # Errors
-    ///
-    /// [`UpdateError::Refused`] lists the nodes that are unreachable and not drained.
-    pub async fn finish_upgrade(&self, deadline: Instant) -> Result<ClusterVersion, UpdateError> {
-        let inner = &self.inner;
-        let view = inner.catalog.borrow().clone();
+impl CatalogUpdater {
+    /// See [`crate::RaftNode::finish_upgrade`].
+    pub(crate) async fn finish_upgrade(
+        &self,
+        deadline: Instant,
+    ) -> Result<ClusterVersion, UpdateError> {
+        let view = self.catalog.current();
         let present = view.wire().nodes.iter().filter(|node| !node.removed);
         let supported: Vec<_> = present
-            .map(|node| (node.id, inner.supported_version(NodeId(node.id))))
+            .map(|node| (node.id, self.peers.supported_version(NodeId(node.id))))
             .collect();
         let unreachable: Vec<_> = supported
             .iter()
@@ -54,32 +50,25 @@ impl RaftNode {
         if common.is_none_or(|common| common <= view.cluster_version()) {
             return Ok(view.cluster_version());
         }
-        let view = inner.raise_version_to(deadline, CLUSTER_VERSION).await?;
+        let view = self.raise_version_to(deadline, CLUSTER_VERSION).await?;
         Ok(view.cluster_version())
     }
 
-    /// The highest cluster version that a node supports, or `None` if the node is unreachable.
-    pub fn supported_version(&self, node: NodeId) -> Option<ClusterVersion> {
-        self.inner.supported_version(node)
-    }
-}
-
-impl Inner {
     /// On the meta leader, raises the version of a new cluster.
     pub(crate) async fn raise_version(&self) {
-        let view = self.catalog.borrow().clone();
+        let view = self.catalog.current();
         let limit = bootstrap_version(view.wire());
         if view.epoch() == 0 || view.cluster_version() >= limit {
             return;
         }
-        let supported = |node: NodeId| self.supported_version(node);
-        let meta = self.group(quorate_types::RangeId::META);
+        let supported = |node: NodeId| self.peers.supported_version(node);
+        let meta = self.groups.get(quorate_types::RangeId::META);
         if !meta.is_some_and(|m| m.is_leader())
             || with_version_raised(view.wire(), supported).is_none()
         {
             return;
         }
-        let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
         if let Err(error) = self.raise_version_to(deadline, limit).await {
             tracing::debug!(%error, "failed to raise the cluster version");
         }
@@ -88,13 +77,13 @@ impl Inner {
     /// On the meta leader, gives each keyspace an incarnation of its own. Nodes of any version accept the
     /// change, so it does not wait for the end of an upgrade.
     pub(crate) async fn repair_incarnations(&self, view: &CatalogView) {
-        let meta = self.group(quorate_types::RangeId::META);
+        let meta = self.groups.get(quorate_types::RangeId::META);
         if !meta.is_some_and(|meta| meta.is_leader())
             || duplicate_incarnations(view.wire()).is_empty()
         {
             return;
         }
-        let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
         let change = |base: &wire::Catalog| Ok(with_unique_incarnations(base));
         match self.update_catalog(deadline, change).await {
             Ok(_) => tracing::warn!(
@@ -111,10 +100,10 @@ impl Inner {
         deadline: Instant,
         limit: ClusterVersion,
     ) -> Result<Arc<CatalogView>, UpdateError> {
-        let supported = |node: NodeId| Some(self.supported_version(node)?.min(limit));
+        let supported = |node: NodeId| Some(self.peers.supported_version(node)?.min(limit));
         let nothing =
             || CatalogError::Refused("not all nodes support a higher version".to_string());
-        let id = self.env.randomness.next();
+        let id = self.randomness.next();
         let change = |base: &wire::Catalog| {
             let mut next = with_version_raised(base, supported).ok_or_else(nothing)?;
             set_cluster_id_if_missing(&mut next, id);
@@ -123,16 +112,5 @@ impl Inner {
         let view = self.update_catalog(deadline, change).await?;
         tracing::info!(version = %view.cluster_version(), "raised the cluster version");
         Ok(view)
-    }
-
-    /// The version in a node's last heartbeat, or `None` if the node is unreachable.
-    fn supported_version(&self, node: NodeId) -> Option<ClusterVersion> {
-        if node == self.node {
-            return Some(CLUSTER_VERSION);
-        }
-        let peers = self.inbound.peers.lock();
-        let version = peers.get(&node).map(|peer| peer.version);
-        drop(peers);
-        version.filter(|_| self.inbound.is_alive(node))
     }
 }

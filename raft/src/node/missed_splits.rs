@@ -97,20 +97,20 @@ impl Inner {
 
     fn record_skipped(&self, parent: RangeId) {
         self.missed_splits.skipped.lock().insert(parent);
-        self.record_ended(parent);
+        self.catalog.record_ended(parent);
     }
 
     /// Whether a skipped parent's replica is gone, so that its successors may open empty.
     pub(crate) fn has_dropped_skipped(&self, parent: RangeId) -> bool {
         self.missed_splits.is_skipped(parent)
-            && self.group(parent).is_none()
+            && self.groups.get(parent).is_none()
             && matches!(self.engine.has_range(parent.0), Ok(false))
     }
 
     /// Handles a Raft message for a `successor` that is not open on this node.
     #[boxed_future]
     pub(crate) async fn skip_split_if_stuck(&self, successor: RangeId) {
-        let view = self.catalog.borrow().clone();
+        let view = self.catalog.current();
         let parents = view.range(successor).map(|(_, it)| &it.lineage.parents[..]);
         // A merge holds the logs of its two parents, so every replica can reach their ends.
         let (Some(&[parent]), Some(this)) = (parents, self.this()) else {
@@ -135,7 +135,7 @@ impl Inner {
         // This saves the catalog that lists the successors.
         self.reconcile().await?;
         let opening = self.opening.lock().await;
-        let Some(group) = self.group(parent) else {
+        let Some(group) = self.groups.get(parent) else {
             return Ok(());
         };
         if self.has_end_entry(&group)? {
@@ -181,10 +181,10 @@ impl Inner {
 
     /// Persists `parent` and the earlier skipped parents that the catalog still lists.
     async fn save_skipped(&self, parent: RangeId) -> io::Result<()> {
-        let view = self.catalog.borrow().clone();
+        let view = self.catalog.current();
         let mut parents = self.missed_splits.skipped.lock().clone();
         // The catalog on disk may still list a parent that a newer one has dropped.
-        let is_saved = *self.saved_epoch.lock() >= view.epoch();
+        let is_saved = self.catalog.saved_epoch() >= view.epoch();
         parents.retain(|it| !is_saved || view.range(*it).is_some());
         parents.insert(parent);
         let file = SkippedFile {
@@ -192,6 +192,6 @@ impl Inner {
         };
         let (disk, path) = (self.env.disk.clone(), self.options.dir.join(FILE));
         let write = move || checksummed_file::write(&*disk, &path, &file);
-        self.write_in_background("skipped-splits", write).await
+        checksummed_file::write_in_background(&*self.env.disk, "skipped-splits", write).await
     }
 }

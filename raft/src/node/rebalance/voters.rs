@@ -10,22 +10,25 @@ use quorate_cluster::replica_ids::{node_of, with_disk_count};
 use tokio::time::Instant;
 
 use crate::group::Group;
-use crate::node::Inner;
+use crate::node::rebalance::Rebalancer;
 
 /// Interval between checks of all ranges.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Inner {
+impl Rebalancer {
     /// Starts the membership changes needed in ranges that this node leads. Moving ranges are checked on
     /// every call, the others periodically.
-    pub(crate) fn reconcile_voters(self: &Arc<Self>, view: &CatalogView, last_check: &mut Instant) {
-        let moving = view.moving().iter().filter_map(|range| self.group(*range));
+    pub(super) fn reconcile_voters(self: &Arc<Self>, view: &CatalogView, last_check: &mut Instant) {
+        let moving = view
+            .moving()
+            .iter()
+            .filter_map(|range| self.groups.get(*range));
         let mut groups: Vec<Arc<Group>> = moving.collect();
         // Wake the groups: an idle range may have no leader.
         groups.iter().for_each(|group| group.wake_by_leader());
         if last_check.elapsed() >= CHECK_INTERVAL {
             *last_check = Instant::now();
-            groups = self.all_groups();
+            groups = self.groups.all();
         }
         for group in groups.iter().filter(|g| g.is_leader()) {
             let (voters, is_halfway) = group.next_voters();
@@ -48,7 +51,7 @@ impl Inner {
             }
             let mut new = wanted.difference(&voters).map(|id| node_of(*id));
             let is_due = is_halfway || wanted != voters || group.has_unneeded_learners();
-            if is_due && new.all(|node| self.inbound.is_alive(node)) {
+            if is_due && new.all(|node| self.peers.is_alive(node)) {
                 group.start_membership_change(wanted);
             }
         }

@@ -13,11 +13,11 @@ use quorate_types::NodeId;
 use tracing_mutex::parkinglot::RwLock;
 
 use crate::group::Group;
-use crate::node::{Inner, RaftNode};
+use crate::node::peers::Peers;
 
 /// What the latest heartbeat of each peer reported about its health.
 #[derive(Debug, Default)]
-pub(crate) struct PeerReports(RwLock<BTreeMap<NodeId, PeerReport>>);
+pub(super) struct PeerReports(RwLock<BTreeMap<NodeId, PeerReport>>);
 
 #[derive(Debug)]
 struct PeerReport {
@@ -31,7 +31,7 @@ struct PeerReport {
 
 impl PeerReports {
     /// Records a heartbeat from `peer`.
-    pub(crate) fn record(&self, peer: NodeId, heartbeat: &wire::NodeBeat) {
+    pub(super) fn record(&self, peer: NodeId, heartbeat: &wire::NodeBeat) {
         // Older versions report nothing, which must not be read as "hears everyone".
         if heartbeat.version < CONNECTIVITY_VERSION.0 {
             self.0.write().remove(&peer);
@@ -63,7 +63,7 @@ impl PeerReports {
     }
 
     /// The peers that report that they receive no heartbeats from `node`.
-    pub(crate) fn peers_not_hearing(&self, node: NodeId) -> Vec<u64> {
+    pub(super) fn peers_not_hearing(&self, node: NodeId) -> Vec<u64> {
         let reports = self.0.read();
         let deaf = reports
             .iter()
@@ -72,7 +72,7 @@ impl PeerReports {
     }
 
     /// The nodes that `peer` reports it is not connected to.
-    pub(crate) fn disconnected(&self, peer: NodeId) -> Vec<u64> {
+    pub(super) fn disconnected(&self, peer: NodeId) -> Vec<u64> {
         let reports = self.0.read();
         let report = reports.get(&peer).into_iter();
         report
@@ -82,7 +82,7 @@ impl PeerReports {
     }
 
     /// The ranges that `peer` reports as stalled.
-    pub(crate) fn stalled_ranges(&self, peer: NodeId) -> Vec<u64> {
+    pub(super) fn stalled_ranges(&self, peer: NodeId) -> Vec<u64> {
         self.0
             .read()
             .get(&peer)
@@ -90,7 +90,7 @@ impl PeerReports {
     }
 
     /// The routes that `peer` offers to this node.
-    pub(crate) fn offered_routes(&self, peer: NodeId) -> Vec<wire::Route> {
+    pub(super) fn offered_routes(&self, peer: NodeId) -> Vec<wire::Route> {
         self.0
             .read()
             .get(&peer)
@@ -98,29 +98,27 @@ impl PeerReports {
     }
 
     /// The space that `peer` reports.
-    pub(crate) fn space(&self, peer: NodeId) -> Option<wire::SpaceReport> {
+    pub(super) fn space(&self, peer: NodeId) -> Option<wire::SpaceReport> {
         self.0.read().get(&peer)?.space
     }
 
     /// Whether `peer` reports a slow or stalled disk.
-    pub(crate) fn is_disk_slow(&self, peer: NodeId) -> bool {
+    pub(super) fn is_disk_slow(&self, peer: NodeId) -> bool {
         self.0.read().get(&peer).is_some_and(|it| it.is_disk_slow)
     }
 }
 
-impl Inner {
+impl Peers {
     /// Whether `node` is this node or is connected to it.
     pub(crate) fn is_connected_to(&self, node: NodeId) -> bool {
         node == self.node
-            || self.inbound.is_alive(node)
-                && self.inbound.reports.hears(node, self.node) != Some(false)
+            || self.is_alive(node) && self.reports.hears(node, self.node) != Some(false)
     }
 
     /// Whether `peer` and `other` are connected to each other, according to the heartbeats that arrive here.
     fn are_connected(&self, peer: NodeId, other: NodeId) -> bool {
-        let reports = &self.inbound.reports;
-        let is_deaf_to_peer =
-            self.inbound.is_alive(other) && reports.hears(other, peer) == Some(false);
+        let reports = &self.reports;
+        let is_deaf_to_peer = self.is_alive(other) && reports.hears(other, peer) == Some(false);
         other == self.node || reports.reaches(peer, other) && !is_deaf_to_peer
     }
 
@@ -131,20 +129,22 @@ impl Inner {
 
     /// Whether `leader`, a peer, is connected to this node and reports two-way connections to a quorum of `group`.
     pub(crate) fn keeps_quorum(&self, group: &Group, leader: NodeId) -> bool {
-        let disconnected = self.inbound.reports.disconnected(leader);
+        let disconnected = self.reports.disconnected(leader);
         self.is_connected_to(leader) && group.is_quorum(|voter| !disconnected.contains(&voter.0))
     }
 
     /// Whether `peer` is connected to a quorum of `group` whose disks keep up. A peer that is too old to report its
     /// connections counts as connected to all nodes.
     pub(crate) fn can_lead(&self, group: &Group, peer: NodeId) -> bool {
-        let disconnected = self.inbound.reports.disconnected(peer);
+        let disconnected = self.reports.disconnected(peer);
         group.is_quorum(|voter| !disconnected.contains(&voter.0) && !self.is_disk_slow(voter))
     }
 
     /// The failure detector's view of `peer`, which counts as reachable only if it is connected.
     pub(crate) fn liveness(&self, peer: NodeId) -> PeerLiveness {
-        let (heard, reachable) = (self.inbound.peer_liveness(peer), self.is_connected_to(peer));
+        let now = self.started_at.elapsed();
+        let heard = self.detector.lock().peer_state(peer, now);
+        let reachable = self.is_connected_to(peer);
         PeerLiveness {
             reachable: heard.reachable && reachable,
             steady: heard.steady && reachable,
@@ -153,45 +153,42 @@ impl Inner {
     }
 
     /// The peers that this node receives no heartbeats from.
-    pub(crate) fn unheard_peers(&self) -> Vec<u64> {
-        let peers = self.peers().into_iter();
-        let unheard = peers.filter(|peer| !self.inbound.is_alive(*peer));
+    pub(super) fn unheard_peers(&self) -> Vec<u64> {
+        let peers = self.ids().into_iter();
+        let unheard = peers.filter(|peer| !self.is_alive(*peer));
         unheard.map(|peer| peer.0).collect()
     }
-}
 
-impl RaftNode {
-    /// Whether the local replica is, or is connected to, a leader that is connected to a quorum. This relies on
-    /// the nodes' heartbeats, so it also works while the group is quiesced.
-    pub fn has_working_leader(&self, group: &Group) -> bool {
-        let inner = &self.inner;
-        match group.leader() {
-            Some(leader) if leader == inner.node => group.is_quorum(|it| inner.is_connected_to(it)),
-            Some(leader) => inner.keeps_quorum(group, leader),
-            None => false,
-        }
-    }
-
-    /// Which of `nodes` are connected to `node`, which is this node or a routable peer. A peer that is too
-    /// old to report its connections is assumed to have those of this node.
-    pub fn connected_to(&self, node: NodeId, nodes: &[NodeId]) -> Vec<NodeId> {
-        let inner = &self.inner;
-        let has_report = inner.inbound.reports.hears(node, inner.node).is_some();
-        let route = inner.inbound.routes.get(node);
+    /// See [`crate::RaftNode::connected_to`].
+    pub(crate) fn connected_to(&self, node: NodeId, nodes: &[NodeId]) -> Vec<NodeId> {
+        let has_report = self.reports.hears(node, self.node).is_some();
+        let route = self.routes.get(node);
         let is_connected = |other: &NodeId| {
             if let Some(route) = &route {
                 !route.disconnected.contains(&other.0)
             } else if has_report {
-                inner.are_connected(node, *other)
+                self.are_connected(node, *other)
             } else {
-                inner.is_connected_to(*other)
+                self.is_connected_to(*other)
             }
         };
         nodes.iter().copied().filter(is_connected).collect()
     }
 
-    /// Whether `node` is connected and its disk keeps up.
-    pub fn is_healthy(&self, node: NodeId) -> bool {
-        self.inner.is_healthy(node)
+    /// Whether the disk of `node`, which may be this node, is slow or stalled.
+    pub(crate) fn is_disk_slow(&self, node: NodeId) -> bool {
+        if node == self.node {
+            self.disk_health.is_slow() || self.disk_health.is_bypassed()
+        } else if let Some(route) = self.routes.get(node) {
+            route.is_disk_slow
+        } else {
+            // The report of a peer that has fallen silent may be outdated.
+            self.reports.is_disk_slow(node) && self.is_alive(node)
+        }
+    }
+
+    /// The space that `peer` reports.
+    pub(crate) fn reported_space(&self, peer: NodeId) -> Option<wire::SpaceReport> {
+        self.reports.space(peer)
     }
 }

@@ -6,42 +6,18 @@
 use std::time::Duration;
 
 use prost::Message;
-use quorate_cluster::transport::{CallError, Class, PeerRequest, SendError};
+use quorate_cluster::transport::{CallError, Class, SendError};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_types::{NodeId, RangeId, boxed_future};
 
-use crate::node::{Inner, RaftNode};
+use crate::node::peers::Peers;
 
 /// Interval at which a waiting call checks that its peer is still connected.
 const PEER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-impl RaftNode {
-    /// Sends a peer a client's request about a range: directly if the peer is connected, otherwise through
-    /// relays. Stops waiting when a link on the way fails.
-    ///
-    /// # Errors
-    ///
-    /// A [`CallError`], which states whether the peer may have executed the request.
-    pub async fn call_peer<Q: PeerRequest>(
-        &self,
-        to: NodeId,
-        range: RangeId,
-        request: Q,
-        timeout: Duration,
-    ) -> Result<Q::Answer, CallError> {
-        let (inner, class, body) = (&self.inner, request.class(), request.into_body());
-        let response = if inner.is_connected_to(to) {
-            inner.call_direct(to, class, range, body, timeout).await?
-        } else {
-            inner.call_relayed(to, class, range, body, timeout).await?
-        };
-        Q::expect_response(response)
-    }
-}
-
-impl Inner {
-    async fn call_direct(
+impl Peers {
+    pub(crate) async fn call_direct(
         &self,
         to: NodeId,
         class: Class,
@@ -61,7 +37,7 @@ impl Inner {
     }
 
     #[boxed_future]
-    async fn call_relayed(
+    pub(crate) async fn call_relayed(
         &self,
         to: NodeId,
         class: Class,
@@ -69,7 +45,7 @@ impl Inner {
         body: Body,
         timeout: Duration,
     ) -> Result<Body, CallError> {
-        let route = self.inbound.routes.get(to).ok_or(SendError::NotConnected)?;
+        let route = self.routes.get(to).ok_or(SendError::NotConnected)?;
         let relays = route.relays.into_iter().map(NodeId);
         let (relay, body) = relays.rfold((to, body), |(next, body), relay| {
             (relay, relay_request(next, body, timeout))
@@ -86,7 +62,7 @@ impl Inner {
 
     /// Makes a call on behalf of a peer, and returns the response for that peer.
     #[boxed_future]
-    pub(super) async fn serve_relay(&self, range: RangeId, relay: wire::Relay) -> Body {
+    pub(crate) async fn serve_relay(&self, range: RangeId, relay: wire::Relay) -> Body {
         let failed = |was_sent| Body::RelayFailed(wire::RelayFailed { was_sent });
         let (to, class) = (NodeId(relay.to), Class::by_size(&relay));
         let request = wire::Envelope::decode(relay.request).unwrap_or_default();
@@ -104,7 +80,7 @@ impl Inner {
         };
         if let Body::Forward(forward) = &mut body {
             // The origin gets no heartbeats from the target, and may have missed its restart.
-            let peers = self.inbound.peers.lock();
+            let peers = self.states.lock();
             forward.incarnation = peers.get(&to).map_or(0, |peer| peer.incarnation);
         }
         let timeout = Duration::from_millis(u64::from(relay.timeout_ms));

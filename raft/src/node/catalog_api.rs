@@ -1,0 +1,78 @@
+//! The methods of [`RaftNode`] that read and change the catalog.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_cluster::catalog::{CatalogError, CatalogView};
+use quorate_cluster::version::ClusterVersion;
+use quorate_proto::internal as wire;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::node::RaftNode;
+use crate::node::catalog_updater::UpdateError;
+
+impl RaftNode {
+    /// The latest catalog known to this node.
+    pub fn catalog(&self) -> Arc<CatalogView> {
+        self.inner.catalog.current()
+    }
+
+    /// Subscribes to catalog changes.
+    pub fn watch_catalog(&self) -> watch::Receiver<Arc<CatalogView>> {
+        self.inner.catalog.subscribe()
+    }
+
+    /// Time since a majority of the meta range last reported no catalog newer than this node's. If that has
+    /// never happened, the node's uptime.
+    pub fn catalog_age(&self) -> Duration {
+        self.inner.peers.catalog_age()
+    }
+
+    /// The epoch of the catalog on this node's disk. A restart never goes back to an older one.
+    pub fn saved_catalog_epoch(&self) -> u64 {
+        self.inner.catalog.saved_epoch()
+    }
+
+    /// Returns a catalog with all changes acknowledged before this call, or `None` if the meta range does not
+    /// respond.
+    pub async fn confirmed_catalog(&self, deadline: Instant) -> Option<Arc<CatalogView>> {
+        let newest = self
+            .inner
+            .updater
+            .fetch_latest_catalog(None, 0, deadline)
+            .await?;
+        if newest.epoch > self.catalog().epoch() {
+            self.inner.catalog.adopt(newest);
+        }
+        Some(self.catalog())
+    }
+
+    /// Waits until all reachable nodes have at least this catalog epoch, or until the deadline.
+    pub async fn await_catalog_everywhere(&self, epoch: u64, deadline: Instant) {
+        self.inner
+            .peers
+            .await_catalog_everywhere(epoch, deadline)
+            .await;
+    }
+
+    /// Updates the catalog by compare-and-set. `change` computes the next catalog from the current one, and
+    /// is called again after a conflict. Returns once this node has the new catalog.
+    pub async fn update_catalog(
+        &self,
+        deadline: Instant,
+        change: impl Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync,
+    ) -> Result<Arc<CatalogView>, UpdateError> {
+        self.inner.updater.update_catalog(deadline, change).await
+    }
+
+    /// Raises the cluster version to the highest that all nodes support, after which no node can be
+    /// downgraded. Does nothing if the cluster already has that version. Returns the cluster version.
+    ///
+    /// # Errors
+    ///
+    /// [`UpdateError::Refused`] lists the nodes that are unreachable and not drained.
+    pub async fn finish_upgrade(&self, deadline: Instant) -> Result<ClusterVersion, UpdateError> {
+        self.inner.updater.finish_upgrade(deadline).await
+    }
+}

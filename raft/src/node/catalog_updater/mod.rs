@@ -1,0 +1,315 @@
+//! Changes the catalog by compare-and-set in the meta range: the requesting side and the meta leader's side.
+
+mod version;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_cluster::catalog::{CATALOG_KEY, CatalogError, CatalogView};
+use quorate_cluster::environment::Randomness;
+use quorate_cluster::transport::{Calls, NODE};
+use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion, too_old_to_join};
+use quorate_proto::internal as wire;
+use quorate_proto::internal::{Command, Conditional, Write, command};
+use quorate_proto::v1::Expect;
+use quorate_proto::v1::expect::State;
+use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{NodeId, RangeId, boxed_future};
+use tokio::time::Instant;
+
+use crate::group::{Group, ProposeError};
+use crate::machine::ApplyOutcome;
+use crate::node::RaftNodeOptions;
+use crate::node::catalog::CatalogStore;
+use crate::node::groups::Groups;
+use crate::node::peers::Peers;
+
+/// Timeout for one catalog update attempt on a low-latency network.
+pub(crate) const UPDATE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
+const UPDATE_RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Maximum attempts to fetch the latest catalog before rejecting a change based on an older copy.
+const FETCH_ATTEMPTS_MAX: usize = 6;
+
+/// Why the catalog was not changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UpdateError {
+    /// The change was rejected. No effect.
+    #[error(transparent)]
+    Refused(#[from] CatalogError),
+    /// The meta range did not respond in time. The change may or may not have been made.
+    #[error("the meta range did not respond in time")]
+    TimedOut,
+}
+
+/// The result of asking one node to update the catalog.
+enum UpdateOutcome {
+    Done,
+    /// The update conflicted with another. Contains the current catalog.
+    Conflict(Box<wire::Catalog>),
+    /// Retry, at the given node if the leader is known.
+    Redirect(Option<NodeId>),
+}
+
+/// Reads and writes the catalog on the meta leader, which may be this node.
+pub(crate) struct CatalogUpdater {
+    node: NodeId,
+    options: Arc<RaftNodeOptions>,
+    randomness: Arc<dyn Randomness>,
+    calls: Arc<Calls>,
+    groups: Arc<Groups>,
+    catalog: Arc<CatalogStore>,
+    peers: Arc<Peers>,
+}
+
+impl CatalogUpdater {
+    pub(crate) fn new(
+        options: Arc<RaftNodeOptions>,
+        randomness: Arc<dyn Randomness>,
+        calls: Arc<Calls>,
+        groups: Arc<Groups>,
+        catalog: Arc<CatalogStore>,
+        peers: Arc<Peers>,
+    ) -> CatalogUpdater {
+        CatalogUpdater {
+            node: NodeId(options.node.id),
+            options,
+            randomness,
+            calls,
+            groups,
+            catalog,
+            peers,
+        }
+    }
+
+    /// See [`crate::RaftNode::update_catalog`].
+    pub(crate) async fn update_catalog(
+        &self,
+        deadline: Instant,
+        change: impl Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync,
+    ) -> Result<Arc<CatalogView>, UpdateError> {
+        self.retry_update(deadline, &change).await
+    }
+
+    /// The body of `update_catalog`. It is not generic, so that it is compiled only once.
+    #[boxed_future]
+    async fn retry_update(
+        &self,
+        deadline: Instant,
+        change: &(dyn Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync),
+    ) -> Result<Arc<CatalogView>, UpdateError> {
+        let mut base = self.catalog.borrow().wire().clone();
+        let mut hint = None;
+        let mut attempt = 0;
+        while Instant::now() < deadline {
+            let next = match change(&base) {
+                Ok(next) => next,
+                // The local copy may be stale, so fetch the latest catalog before rejecting.
+                Err(error) => match self.fetch_latest_catalog(hint, attempt, deadline).await {
+                    Some(newest) if newest.epoch > base.epoch => {
+                        base = newest;
+                        continue;
+                    }
+                    _ => return Err(error.into()),
+                },
+            };
+            let to = hint.take().or_else(|| self.meta_candidate(attempt));
+            attempt += 1;
+            match self.try_update(to, base.epoch, &next).await {
+                UpdateOutcome::Done => return self.await_epoch(next.epoch, deadline).await,
+                UpdateOutcome::Conflict(current) => base = *current,
+                UpdateOutcome::Redirect(next_node) => {
+                    hint = next_node;
+                    tokio::time::sleep(UPDATE_RETRY_PAUSE).await;
+                }
+            }
+        }
+        Err(UpdateError::TimedOut)
+    }
+
+    /// Fetches the latest catalog by sending an update that always conflicts. Follows leader hints, because a
+    /// joining node knows only addresses and may first reach a node that is not the leader.
+    #[boxed_future]
+    pub(crate) async fn fetch_latest_catalog(
+        &self,
+        mut hint: Option<NodeId>,
+        attempt: usize,
+        deadline: Instant,
+    ) -> Option<wire::Catalog> {
+        let introduction = wire::Catalog {
+            nodes: vec![self.options.node.clone()],
+            ..wire::Catalog::default()
+        };
+        for attempt in (attempt..).take(FETCH_ATTEMPTS_MAX) {
+            let to = hint.take().or_else(|| self.meta_candidate(attempt));
+            // This epoch never exists, so the update always conflicts.
+            match self.try_update(to, u64::MAX, &introduction).await {
+                UpdateOutcome::Conflict(current) => return Some(*current),
+                UpdateOutcome::Done => return None,
+                UpdateOutcome::Redirect(next_node) => hint = next_node,
+            }
+            if Instant::now() >= deadline {
+                return None;
+            }
+            if hint.is_none() {
+                tokio::time::sleep(UPDATE_RETRY_PAUSE).await;
+            }
+        }
+        None
+    }
+
+    /// The meta leader if it is known, otherwise another node to try.
+    fn meta_candidate(&self, attempt: usize) -> Option<NodeId> {
+        if let Some(leader) = self.groups.get(RangeId::META).and_then(|g| g.leader()) {
+            return Some(leader);
+        }
+        let mut known: Vec<NodeId> = self.options.meta_voters();
+        known.extend(self.options.join.iter().map(|(id, _)| *id));
+        known.extend(self.catalog.borrow().nodes().iter().map(|n| n.id));
+        known.retain(|id| *id != self.node || self.groups.get(RangeId::META).is_some());
+        // Try reachable nodes first: a partitioned one would use up the timeout of every new update.
+        known.sort_by_key(|id| !self.peers.is_connected_to(*id));
+        (!known.is_empty()).then(|| known[attempt % known.len()])
+    }
+
+    async fn try_update(
+        &self,
+        to: Option<NodeId>,
+        expected_epoch: u64,
+        next: &wire::Catalog,
+    ) -> UpdateOutcome {
+        let Some(to) = to else {
+            return UpdateOutcome::Redirect(None);
+        };
+        let update = wire::CatalogUpdate {
+            expected_epoch,
+            next: Some(next.clone()),
+            version: CLUSTER_VERSION.0,
+        };
+        let response = if to == self.node {
+            self.serve_update(update).await
+        } else {
+            let timeout = self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+            match self.calls.request(to, NODE, update, timeout).await {
+                Ok(response) => response,
+                Err(_) => return UpdateOutcome::Redirect(None),
+            }
+        };
+        match response {
+            wire::CatalogUpdated { done: true, .. } => UpdateOutcome::Done,
+            wire::CatalogUpdated {
+                current: Some(current),
+                ..
+            } => UpdateOutcome::Conflict(Box::new(current)),
+            wire::CatalogUpdated { leader_hint, .. } => {
+                UpdateOutcome::Redirect((leader_hint != 0).then_some(NodeId(leader_hint)))
+            }
+        }
+    }
+
+    async fn await_epoch(
+        &self,
+        epoch: u64,
+        deadline: Instant,
+    ) -> Result<Arc<CatalogView>, UpdateError> {
+        let mut watch = self.catalog.subscribe();
+        let reached = watch.wait_for(|c| c.epoch() >= epoch);
+        match tokio::time::timeout_at(deadline, reached).await {
+            Ok(Ok(catalog)) => Ok(catalog.clone()),
+            Ok(Err(_)) | Err(_) => Err(UpdateError::TimedOut),
+        }
+    }
+
+    /// Executes a catalog update on the meta leader.
+    pub(crate) async fn serve_update(&self, update: wire::CatalogUpdate) -> wire::CatalogUpdated {
+        let redirect = |hint: Option<NodeId>| wire::CatalogUpdated {
+            leader_hint: hint.map_or(0, |n| n.0),
+            ..Default::default()
+        };
+        let Some(meta) = self.groups.get(RangeId::META) else {
+            return redirect(None);
+        };
+        if !meta.is_leader() {
+            return redirect(meta.leader());
+        }
+        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+        if meta.read_barrier(deadline).await.is_err() {
+            return redirect(meta.leader());
+        }
+        let Ok((current, expect)) = stored_catalog(&meta) else {
+            return redirect(None);
+        };
+        let is_blind = is_planted(Bug::BlindCatalog) && update.expected_epoch < current.epoch;
+        let Some(next) = update
+            .next
+            .filter(|_| current.epoch == update.expected_epoch || is_blind)
+        else {
+            return wire::CatalogUpdated {
+                current: Some(current),
+                ..Default::default()
+            };
+        };
+        if let Some(problem) = too_old_to_join(&current, &next, ClusterVersion(update.version)) {
+            tracing::warn!(problem, "refused to register node");
+            return wire::CatalogUpdated {
+                problem,
+                ..Default::default()
+            };
+        }
+        match meta.propose(replace_catalog(&next, expect), deadline).await {
+            Ok(proposed) => match proposed.applied.outcome {
+                ApplyOutcome::Compared {
+                    succeeded: true, ..
+                } => wire::CatalogUpdated {
+                    done: true,
+                    ..Default::default()
+                },
+                _ => redirect(Some(self.node)),
+            },
+            Err(ProposeError::NotLeader { hint }) => redirect(hint),
+            Err(
+                ProposeError::Unknown
+                | ProposeError::NoMajority
+                | ProposeError::Stopped
+                | ProposeError::TooLarge { .. }
+                | ProposeError::Reserved
+                | ProposeError::DiskFull(_)
+                | ProposeError::Overloaded { .. },
+            ) => redirect(None),
+        }
+    }
+}
+
+/// Reads the catalog from the meta range, with the precondition for replacing it by compare-and-set.
+fn stored_catalog(meta: &Group) -> Result<(wire::Catalog, State), ()> {
+    match meta.table().get(CATALOG_KEY) {
+        Ok(Some(version)) => {
+            let catalog = wire::Catalog::decode(version.value).map_err(drop)?;
+            Ok((catalog, State::Revision(version.revision)))
+        }
+        Ok(None) => Ok((wire::Catalog::default(), State::Absent(true))),
+        Err(_) => Err(()),
+    }
+}
+
+fn replace_catalog(next: &wire::Catalog, expect: State) -> Command {
+    let write = Write {
+        key: Bytes::from_static(CATALOG_KEY),
+        value: next.encode_to_vec().into(),
+        ..Write::default()
+    };
+    let conditional = Conditional {
+        write: Some(write),
+        expect: Some(Expect {
+            state: Some(expect),
+        }),
+        delete: false,
+        siblings: Vec::new(),
+    };
+    let operation = Some(command::Operation::Conditional(conditional));
+    Command {
+        operation,
+        ..Command::default()
+    }
+}

@@ -1,0 +1,82 @@
+//! Tells the transport where peers are: from the command line, the catalog, and their own requests.
+
+use std::sync::Arc;
+
+use quorate_cluster::catalog;
+use quorate_cluster::catalog::CatalogView;
+use quorate_proto::internal as wire;
+use quorate_types::NodeId;
+
+use crate::node::peers::Peers;
+
+impl Peers {
+    /// Registers peer addresses at startup. Those from the command line are tried if the catalog's fail, as when
+    /// all nodes have moved. Returns the copy, so that the caller can detect later changes.
+    pub(crate) fn register_addresses(&self) -> Arc<CatalogView> {
+        let copy = self.catalog.current();
+        let initial = self
+            .options
+            .bootstrap
+            .iter()
+            .map(|node| (NodeId(node.id), node.endpoint.clone()));
+        for (id, address) in initial.chain(self.options.join.iter().cloned()) {
+            self.transport.set_fallback(id, &address);
+            self.transport.set_peer(id, &address);
+        }
+        self.update_addresses(&CatalogView::default(), &copy);
+        copy
+    }
+
+    /// Updates the peer addresses that a new catalog has changed.
+    pub(crate) fn update_addresses(&self, before: &CatalogView, now: &CatalogView) {
+        let moved = now.nodes().iter().filter(|node| {
+            let same = |old: &catalog::NodeView| old.endpoint == node.endpoint;
+            !node.removed
+                && can_be_dialled(&node.endpoint)
+                && !before.node(node.id).is_some_and(same)
+        });
+        for node in moved {
+            self.transport.set_peer(node.id, &node.endpoint);
+        }
+    }
+
+    /// Learns a new or moved node's address from the catalog update that it sends, because responses use
+    /// outgoing connections. Removed nodes are ignored.
+    pub(crate) fn learn_address(&self, from: NodeId, update: &wire::CatalogUpdate) {
+        let catalog = self.catalog.borrow();
+        let removed = catalog.node(from).is_some_and(|node| node.removed);
+        let nodes = update.next.iter().flat_map(|next| &next.nodes);
+        let announced = nodes.filter(|node| NodeId(node.id) == from).last();
+        let is_dialable =
+            |node: &&wire::CatalogNode| !node.removed && can_be_dialled(&node.endpoint);
+        if let Some(node) = announced.filter(is_dialable).filter(|_| !removed) {
+            self.transport.set_peer(from, &node.endpoint);
+        }
+        // A node that joins through a single address needs the catalog to find the meta leader. If this
+        // message is lost, its next attempt triggers another.
+        let epoch = update.next.as_ref().map_or(0, |next| next.epoch);
+        drop(catalog);
+        if !removed && epoch == 0 {
+            self.send_catalog(from, &wire::CatalogRequest { epoch });
+        }
+    }
+
+    /// Sends the catalog to a node that was removed while it was down, so that it closes its replicas.
+    pub(crate) fn notify_if_removed(&self, from: NodeId, epoch: u64) {
+        let view = self.catalog.current();
+        if let Some(node) = view
+            .node(from)
+            .filter(|n| n.removed && epoch < view.epoch())
+        {
+            self.transport.set_peer(from, &node.endpoint);
+            self.send_catalog(from, &wire::CatalogRequest { epoch });
+        }
+    }
+}
+
+/// False for an unspecified address such as `0.0.0.0`, which a node that bootstrapped alone may have
+/// registered. A peer that dialled it would reach itself, so peers keep the address that they were given.
+fn can_be_dialled(endpoint: &str) -> bool {
+    let address = endpoint.parse::<std::net::SocketAddr>();
+    !address.is_ok_and(|address| address.ip().to_canonical().is_unspecified())
+}

@@ -1,0 +1,165 @@
+//! What a node knows about the other nodes, from their heartbeats, and how it reaches them.
+
+mod addresses;
+mod catalog_copies;
+mod connectivity;
+mod heartbeats;
+mod relay;
+mod round_trips;
+mod routes;
+mod status;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use quorate_cluster::distances::Distances;
+use quorate_cluster::failure_detector::FailureDetector;
+use quorate_cluster::node_clock::NodeClock;
+use quorate_cluster::transport::{Calls, SharedTransport};
+use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion};
+use quorate_types::NodeId;
+use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
+
+use crate::consensus::pace::RoundTrips;
+use crate::node::catalog::CatalogStore;
+use crate::node::disk_health::DiskHealth;
+use crate::node::peers::connectivity::PeerReports;
+use crate::node::peers::heartbeats::PeerState;
+use crate::node::peers::routes::Routes;
+use crate::node::{Environment, RaftNodeOptions};
+
+/// For this long after a peer restarts, other nodes may still consider it the leader of its former ranges.
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+/// A node's view of its peers: their liveness, health, round-trip times and routes.
+pub(crate) struct Peers {
+    node: NodeId,
+    options: Arc<RaftNodeOptions>,
+    transport: SharedTransport,
+    calls: Arc<Calls>,
+    clock: Arc<NodeClock>,
+    catalog: Arc<CatalogStore>,
+    disk_health: Arc<DiskHealth>,
+    incarnation: u64,
+    /// The time origin of heartbeats and of the failure detector.
+    started_at: Instant,
+    detector: Mutex<FailureDetector>,
+    states: Mutex<BTreeMap<NodeId, PeerState>>,
+    reports: PeerReports,
+    routes: Routes,
+    round_trips: Mutex<BTreeMap<NodeId, RoundTrips>>,
+    /// Round-trip time to the farthest peer, in microseconds.
+    farthest: AtomicU64,
+    distances: Arc<Distances>,
+    /// The ranges that heartbeats report as stalled on this node.
+    stalled_ranges: Mutex<Vec<u64>>,
+}
+
+impl Peers {
+    pub(crate) fn new(
+        options: Arc<RaftNodeOptions>,
+        env: &Environment,
+        calls: Arc<Calls>,
+        clock: Arc<NodeClock>,
+        catalog: Arc<CatalogStore>,
+        disk_health: Arc<DiskHealth>,
+    ) -> Peers {
+        Peers {
+            node: NodeId(options.node.id),
+            transport: env.transport.clone(),
+            calls,
+            clock,
+            catalog,
+            disk_health,
+            incarnation: env.randomness.next(),
+            started_at: Instant::now(),
+            detector: Mutex::new(FailureDetector::new(options.phi_max)),
+            states: Mutex::default(),
+            reports: PeerReports::default(),
+            routes: Routes::default(),
+            round_trips: Mutex::default(),
+            farthest: AtomicU64::new(0),
+            distances: Arc::new(Distances::new(options.region_bytes_per_second)),
+            stalled_ranges: Mutex::default(),
+            options,
+        }
+    }
+
+    /// Identifies this process among all processes that the node has run.
+    pub(crate) fn incarnation(&self) -> u64 {
+        self.incarnation
+    }
+
+    pub(crate) fn distances(&self) -> &Arc<Distances> {
+        &self.distances
+    }
+
+    /// The other nodes, in order: those in the catalog, or those on the command line until there is one.
+    pub(crate) fn ids(&self) -> Vec<NodeId> {
+        let view = self.catalog.current();
+        let mut peers: Vec<NodeId> = view
+            .nodes()
+            .iter()
+            .filter(|n| !n.removed)
+            .map(|n| n.id)
+            .collect();
+        if view.epoch() == 0 {
+            peers.extend(self.options.bootstrap.iter().map(|n| NodeId(n.id)));
+            peers.extend(self.options.join.iter().map(|(id, _)| *id));
+        }
+        peers.sort_unstable();
+        peers.dedup();
+        peers.retain(|p| *p != self.node);
+        peers
+    }
+
+    /// A peer's state, or `None` if no heartbeat has arrived from it.
+    pub(crate) fn state(&self, peer: NodeId) -> Option<PeerState> {
+        self.states.lock().get(&peer).copied()
+    }
+
+    /// The number of ranges that each peer leads.
+    pub(crate) fn leader_counts(&self) -> Vec<(NodeId, u32)> {
+        let states = self.states.lock();
+        states
+            .iter()
+            .map(|(node, peer)| (*node, peer.leader_count))
+            .collect()
+    }
+
+    /// The version in a node's last heartbeat, or `None` if the node is unreachable.
+    pub(crate) fn supported_version(&self, node: NodeId) -> Option<ClusterVersion> {
+        if node == self.node {
+            return Some(CLUSTER_VERSION);
+        }
+        let version = self.state(node).map(|peer| peer.version);
+        version.filter(|_| self.is_alive(node))
+    }
+
+    /// Whether the failure detector considers a peer alive.
+    pub(crate) fn is_alive(&self, node: NodeId) -> bool {
+        let now = self.started_at.elapsed();
+        self.detector.lock().is_reachable(node, now)
+    }
+
+    /// Whether a peer is alive and has not restarted recently, so that it still leads its ranges.
+    fn is_alive_without_restart(&self, node: NodeId) -> bool {
+        let since = self.states.lock().get(&node).map(|peer| peer.known_since);
+        since.is_some_and(|since| since.elapsed() >= RESTART_GRACE_PERIOD) && self.is_alive(node)
+    }
+
+    /// Whether a peer is alive and not flapping.
+    pub(crate) fn is_steady(&self, node: NodeId) -> bool {
+        let now = self.started_at.elapsed();
+        self.detector.lock().is_steady(node, now)
+    }
+
+    /// Whether a peer is alive and has not just reconnected.
+    pub(crate) fn is_stably_connected(&self, node: NodeId) -> bool {
+        let now = self.started_at.elapsed();
+        self.detector.lock().is_stable(node, now)
+    }
+}

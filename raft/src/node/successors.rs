@@ -1,0 +1,246 @@
+//! Opens the ranges that succeed a split or merged range. Every replica does this; the leader's steps are in
+//! `rebalance`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_cluster::catalog::{CatalogView, RangeView};
+use quorate_proto::internal::{End, Heir, KeySpan};
+use quorate_types::{RangeId, boxed_future};
+use tokio::time::Instant;
+
+use crate::consensus::state_machine::{EndHook, members_record};
+use crate::consensus::types::Membership;
+use crate::group::Group;
+use crate::machine::merged_meta;
+use crate::node::{Inner, RaftNode, StartError};
+
+/// Time allowed per election in a successor range, plus two round trips. The next attempt discards its votes.
+const CAMPAIGN_PAUSE: Duration = Duration::from_millis(100);
+const CAMPAIGN_MAX: Duration = Duration::from_secs(2);
+/// How long a request waits for a successor's leader before trying other nodes. This node may be the last to
+/// open the successor.
+const LEADER_WAIT_MAX: Duration = Duration::from_millis(50);
+/// How long a message from another replica waits for a successor to open on this node.
+const MESSAGE_WAIT_MAX: Duration = Duration::from_millis(200);
+/// How long an ended range stays open so that its successors can be created.
+const SUCCESSOR_CREATION_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Polling interval while waiting for a successor.
+const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+impl RaftNode {
+    /// Records another node's report that a range has ended. Its successors serve its keys from now on, if
+    /// this node knows them.
+    pub fn record_ended(&self, range: RangeId) {
+        let view = self.inner.catalog.current();
+        let successors = view.range(range).into_iter();
+        let mut successors = successors.flat_map(|(_, known)| &known.lineage.successors);
+        // In a merge, both ranges have ended.
+        let parents = successors.find_map(|successor| view.merge_parents(*successor));
+        for ended in parents.into_iter().flatten().chain([range]) {
+            self.inner.catalog.record_ended(ended);
+        }
+    }
+
+    /// A request's backoff between two rounds over a range's replicas, limited by `deadline`. If the range is
+    /// about to open on this node, it instead waits briefly for a leader, because polling other nodes would
+    /// only take CPU time from opening the range.
+    #[boxed_future]
+    pub async fn pause_for_leader(
+        &self,
+        range: RangeId,
+        pause: Duration,
+        deadline: Option<Instant>,
+    ) {
+        let after = |pause| {
+            let end = Instant::now() + pause;
+            deadline.map_or(end, |deadline| end.min(deadline))
+        };
+        let has_leader = || self.group(range).is_some_and(|it| it.leader().is_some());
+        if !has_leader() && self.inner.expects_successor(range) {
+            poll_until(after(LEADER_WAIT_MAX), has_leader).await;
+        } else {
+            tokio::time::sleep_until(after(pause)).await;
+        }
+    }
+}
+
+impl Inner {
+    /// Whether a range is the successor in an unfinished split or merge, with a replica on this node.
+    pub(crate) fn expects_successor(&self, range: RangeId) -> bool {
+        let view = self.catalog.borrow();
+        pending_successors(&view).any(|(successor, _)| successor == range)
+            && view.replica_role(range, self.node).is_some()
+    }
+
+    /// Waits briefly for a successor's replica to open.
+    pub(crate) async fn await_successor(&self, range: RangeId) {
+        let until = Instant::now() + MESSAGE_WAIT_MAX;
+        poll_until(until, || self.groups.get(range).is_some()).await;
+    }
+
+    /// Before a replica that has reached a split is closed, lets it transfer its keys to the successors if
+    /// all of them are `wanted` on this node. Otherwise they would need snapshots from another node.
+    pub(crate) async fn await_successors_created(&self, group: &Group, wanted: &BTreeSet<RangeId>) {
+        let end = group.shared.machine.lock().ended().cloned();
+        let Some(End {
+            heirs: successors, ..
+        }) = end.filter(|end| end.joined.is_empty())
+        else {
+            return;
+        };
+        let is_missing = |successor: &Heir| {
+            wanted.contains(&RangeId(successor.range))
+                && matches!(self.engine.has_range(successor.range), Ok(false))
+        };
+        poll_until(Instant::now() + SUCCESSOR_CREATION_WAIT_MAX, || {
+            !successors.iter().all(is_missing)
+        })
+        .await;
+    }
+
+    /// Returns the hook that runs once a range has ended on this node.
+    pub(crate) fn end_hook(self: &Arc<Self>, range: RangeId) -> EndHook {
+        let weak = Arc::downgrade(self);
+        Box::new(move || {
+            if let Some(inner) = weak.upgrade() {
+                tokio::spawn(inner.switch_to_successors(range));
+            }
+        })
+    }
+
+    async fn switch_to_successors(self: Arc<Self>, range: RangeId) {
+        tracing::info!(%range, "range was split or merged; its successors now own its keys");
+        self.catalog.record_ended(range);
+        let view = {
+            let _opening = self.opening.lock().await;
+            let view = self.catalog.current();
+            if let Err(error) = self.open_successors(&view).await {
+                // The next reconciliation opens them.
+                tracing::warn!(%range, %error, "failed to open successor ranges");
+            }
+            view
+        };
+        let if_leader = |range: RangeId| self.groups.get(range).filter(|parent| parent.is_leader());
+        if let Some(parent) = if_leader(range) {
+            // Followers must learn that the end is committed. Losing the heartbeat only causes a short delay.
+            parent.replication.commit_demand.raise();
+            let _ = parent.raft.trigger().heartbeat().await;
+        }
+        let successors = view.range(range).into_iter();
+        for successor in successors.flat_map(|(_, parent)| parent.lineage.successors.clone()) {
+            let parents = view
+                .range(successor)
+                .map(|(_, successor)| &successor.lineage.parents);
+            // After a merge, the left range's leader campaigns.
+            let first = parents.and_then(|parents| parents.first().copied());
+            if let (Some(parent), Some(successor)) =
+                (first.and_then(if_leader), self.groups.get(successor))
+            {
+                tokio::spawn(campaign(successor, parent.pace.majority_round_trip()));
+            }
+        }
+    }
+
+    /// Opens the successors that exist on this node, even if other nodes have not reached the parents' end.
+    pub(crate) async fn open_successors(
+        self: &Arc<Self>,
+        view: &CatalogView,
+    ) -> Result<(), StartError> {
+        for (range, successor) in pending_successors(view) {
+            if let Some(parents) = view.merge_parents(range) {
+                self.merge_ranges(successor, parents).await?;
+            }
+            let stored = self.engine.has_range(range.0);
+            let exists = stored.map_err(|source| StartError::Engine { range, source })?;
+            let is_dropped = |parent: &RangeId| self.has_dropped_skipped(*parent);
+            let may_open = exists || successor.lineage.parents.iter().all(is_dropped);
+            if may_open && view.replica_role(range, self.node).is_some() {
+                self.open_group(view, range, &successor.interval, &[])
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates the merged range once both ranges have ended on this node.
+    pub(crate) async fn merge_ranges(
+        &self,
+        successor: &RangeView,
+        parents: [RangeId; 2],
+    ) -> Result<(), StartError> {
+        let [Some(left), Some(right)] = parents.map(|parent| self.groups.get(parent)) else {
+            return Ok(());
+        };
+        if ![&left, &right]
+            .iter()
+            .all(|one| one.table().is_awaiting_merge())
+        {
+            return Ok(());
+        }
+        let range = successor.id;
+        let engine = |source| StartError::Engine { range, source };
+        let restore = |source| StartError::Restore { range, source };
+        let stored = |group: &Group| {
+            let (start, end) = group.table().interval();
+            let records = group.table().meta_scan(b"").map_err(engine)?;
+            Ok((KeySpan { start, end }, records))
+        };
+        let both = [stored(&left)?, stored(&right)?];
+        // The `End` entry is the same on all nodes, whatever follows it in either log.
+        let ended = left
+            .shared
+            .machine
+            .lock()
+            .ended()
+            .cloned()
+            .unwrap_or_default();
+        let span = Heir {
+            range: range.0,
+            start: successor.interval.start.clone(),
+            end: successor.interval.end.clone(),
+        };
+        let meta = merged_meta(both, &span);
+        let mut meta = meta.map_err(|error| restore(std::io::Error::other(error)))?;
+        let members: BTreeSet<u64> = ended.members.into_iter().collect();
+        meta.push(members_record(Membership::new_with_defaults(
+            vec![members],
+            [],
+        )));
+        let merged_range = quorate_storage::engine::Successor {
+            range: range.0,
+            interval: (span.start, span.end),
+            meta,
+        };
+        let merged = self.engine.merge(merged_range, left.table(), right.table());
+        merged.await.map_err(engine)
+    }
+}
+
+fn pending_successors(view: &CatalogView) -> impl Iterator<Item = (RangeId, &RangeView)> {
+    let found = view
+        .splitting()
+        .iter()
+        .filter_map(|range| view.range(*range));
+    let successors = found.filter(|(_, range)| !range.lineage.parents.is_empty());
+    successors.map(|(_, range)| (range.id, range))
+}
+
+/// Campaigns until the successor has a leader. It runs on the parent's leader, where clients will look first.
+/// `round_trip` is the time to the nearest majority.
+async fn campaign(successor: Arc<Group>, round_trip: Duration) {
+    let until = Instant::now() + CAMPAIGN_MAX;
+    while successor.leader().is_none() && Instant::now() < until {
+        if successor.raft.trigger().elect(false).await.is_err() {
+            return;
+        }
+        tokio::time::sleep(CAMPAIGN_PAUSE + 2 * round_trip).await;
+    }
+}
+
+async fn poll_until(until: Instant, predicate: impl Fn() -> bool) {
+    while !predicate() && Instant::now() < until {
+        tokio::time::sleep_until(until.min(Instant::now() + SUCCESSOR_POLL_INTERVAL)).await;
+    }
+}
