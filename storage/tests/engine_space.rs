@@ -239,6 +239,8 @@ async fn compaction_on_a_full_disk_frees_the_values_of_its_revision_and_keeps_it
     ] {
         let disk = finite_disk();
         let mut store = Store::open(&disk, Model::default());
+        store.engine.upgrade_format();
+        finish_background_work(&store.engine).await;
         store.put(0..KEYS, 3_500);
         store.flush().await.unwrap();
         // One revision replaces the first key, keeps the second, and deletes the others.
