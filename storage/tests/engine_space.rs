@@ -312,6 +312,28 @@ fn reads_during_a_flush_in_several_transactions_see_each_write_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_long_reader_on_a_full_disk_delays_flushes_and_fails_nothing() {
+    let disk = finite_disk();
+    let mut store = Store::open(&disk, Model::default());
+    store.put(0..200, 1_000);
+    store.flush().await.unwrap();
+    let export = store.table.export().unwrap();
+    disk.leave_free(0);
+    for key in 0..100 {
+        store.delete([key, key + 100].into_iter());
+        if let Ok(flushed) = tokio::time::timeout(Duration::from_secs(1), store.flush()).await {
+            flushed.unwrap();
+        }
+        store.engine.reclaim_space(Reclaim::Free).await.unwrap();
+    }
+    drop(export);
+    store.engine.reclaim_space(Reclaim::Free).await.unwrap();
+    let flushed = tokio::time::timeout(Duration::from_secs(60), store.flush()).await;
+    flushed.unwrap().unwrap();
+    store.check(200);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_flush_waits_for_space() {
     let disk = finite_disk();
     let mut store = Store::open(&disk, Model::default());

@@ -57,6 +57,8 @@ struct OpenDatabase {
 
 struct OpenRanges {
     view: Arc<FileView>,
+    /// The earlier views that may still have readers, oldest first.
+    old_views: Vec<Weak<FileView>>,
     ranges: BTreeMap<u64, Arc<Range>>,
     /// Dropped ranges that still have handles. They get new views too, so that they pin no pages.
     removed: Vec<Weak<Range>>,
@@ -91,6 +93,7 @@ impl EngineFile {
             waiting_writers: AtomicUsize::new(0),
             open_ranges: Mutex::new(OpenRanges {
                 view,
+                old_views: Vec::new(),
                 ranges: BTreeMap::new(),
                 removed: Vec::new(),
                 dropping,
@@ -113,6 +116,16 @@ impl EngineFile {
     /// The newest committed state.
     pub(super) fn view(&self) -> Arc<FileView> {
         self.open_ranges.lock().view.clone()
+    }
+
+    /// The oldest replaced view that still has a reader. No commit reuses the blocks that were freed after it.
+    pub(super) fn oldest_pinned_view(&self) -> Option<Weak<FileView>> {
+        let open_ranges = self.open_ranges.lock();
+        open_ranges
+            .old_views
+            .iter()
+            .find(|it| it.strong_count() > 0)
+            .cloned()
     }
 
     pub(super) fn ranges(&self) -> Vec<Arc<Range>> {
@@ -337,6 +350,8 @@ impl Writer<'_> {
     ) -> usize {
         let mut open_ranges = self.file.open_ranges.lock();
         let old_view = std::mem::replace(&mut open_ranges.view, view.clone());
+        open_ranges.old_views.retain(|it| it.strong_count() > 0);
+        open_ranges.old_views.push(Arc::downgrade(&old_view));
         let mut freed = 0;
         for (id, range) in &open_ranges.ranges {
             if Some(*id) != except {

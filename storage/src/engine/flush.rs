@@ -146,6 +146,7 @@ impl RangeTable {
 /// Flushes frozen data of the file's ranges. Returns whether there was any.
 fn flush(file: &EngineFile, common: &SharedState) -> Result<bool, EngineError> {
     let mut claim = common.space.claim();
+    claim.allow_for_readers(file);
     let frozen = flush_selection::take_and_prefetch(file, common, &mut claim)?;
     if frozen.is_empty() {
         return Ok(false);

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::error::EngineError;
+use super::file::EngineFile;
 use super::memtable::MemTable;
 use super::pages::BLOCK_BYTES;
 use super::table::RangeTable;
@@ -78,6 +79,17 @@ pub(super) struct Claim<'a> {
 }
 
 impl Claim<'_> {
+    /// Leaves a margin for the pages that commits replace, if a reader keeps them from being reused.
+    pub(super) fn allow_for_readers(&mut self, file: &EngineFile) {
+        if file.oldest_pinned_view().is_some()
+            && let Some(space) = self.space.sample()
+        {
+            self.usable_bytes = self
+                .usable_bytes
+                .saturating_sub(space.ballast_bytes_max() / 4);
+        }
+    }
+
     /// Adds `bytes` if they fit, and returns whether they do.
     pub(super) fn try_add(&mut self, bytes: u64) -> bool {
         let add = |claimed: u64| Some(claimed + bytes).filter(|sum| *sum < self.usable_bytes);

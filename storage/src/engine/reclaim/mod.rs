@@ -7,8 +7,8 @@
 mod repack;
 mod sweep;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -19,6 +19,7 @@ use super::file::{EngineFile, Writer};
 use super::gc;
 use super::pages::{BlockSet, FreeBlocks};
 use super::store::{Engine, Inner, SharedState};
+use super::view::FileView;
 use repack::Repacker;
 use sweep::Sweeper;
 
@@ -39,11 +40,13 @@ pub enum Reclaim {
     Everything,
 }
 
-/// The state of reclamation in one file. Its locks are taken before the writer lock.
+/// The state of reclamation in one file. The first two locks are taken before the writer lock.
 #[derive(Default)]
 pub(super) struct Reclaimer {
     sweeper: Mutex<Sweeper>,
     repacker: Mutex<Repacker>,
+    /// The oldest view that had a reader at the last attempt to free blocks.
+    pinned_view: Mutex<Weak<FileView>>,
     /// The size of the blocks that are in use, as last measured.
     used_bytes: AtomicU64,
     /// The space that free blocks take, as last measured.
@@ -194,7 +197,12 @@ fn settled_free_blocks(writer: &Writer<'_>) -> Result<FreeBlocks, EngineError> {
             .free_blocks()
             .map_err(EngineError::io("read a file's free blocks"))
     };
-    if let Some(free) = read()?.filter(|free| !free.has_pending) {
+    // While the same reader remains, another commit would free nothing, and would itself take space.
+    let is_futile = writer.file().oldest_pinned_view().is_some_and(|view| {
+        let mut before = writer.file().reclaimer.pinned_view.lock();
+        std::mem::replace(&mut *before, view.clone()).ptr_eq(&view)
+    });
+    if let Some(free) = read()?.filter(|free| !free.has_pending || is_futile) {
         return Ok(free);
     }
     writer.commit(writer.begin()?, &[])?;
