@@ -32,7 +32,8 @@ async fn check_script(script: &str) {
     let mut bash = clean_command("bash");
     bash.args(["-euc", &script, BINARY])
         .env("QUORATE_ENDPOINTS", endpoint)
-        .current_dir(ROOT);
+        .env("ROOT", ROOT)
+        .current_dir(cluster.dir());
     let output = run_to_completion(bash, b"").await;
     assert_eq!(
         (output.code, output.text()),
@@ -54,7 +55,9 @@ async fn grpcurl_examples_match_output() {
 #[ignore = "slow"]
 async fn java_example_matches_output() {
     require("mvn", &["--version"], "Maven and a JDK");
-    check_script(&blocks("sh")).await;
+    // Maven writes next to its sources, so it runs in a copy.
+    let copy = "tar -cf - -C \"$ROOT\" docs/examples/java proto/proto | tar -xf -";
+    check_script(&format!("{copy}\n{}", blocks("sh"))).await;
 }
 
 #[test]
