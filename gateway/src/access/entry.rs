@@ -21,9 +21,9 @@ impl Gateway {
         &self,
         principal: &Principal,
         request: &mut Request,
-        context: Context,
+        mut context: Context,
     ) -> BoxedResult {
-        fields::fill_defaults(request, |name| {
+        fields::fill_defaults(request, &mut context, |name| {
             let catalog = self.node().catalog();
             catalog
                 .keyspace(name)

@@ -19,6 +19,9 @@ pub struct Context {
     /// Whether the gateway assigned the write's request ID, for its own retries, because the client sent
     /// none.
     pub is_id_generated: bool,
+    /// Whether the gateway started the session, because the client sent no token. Such a client may have written
+    /// before, so its write is forwarded without a send time: with clock skew, it would keep those earlier values.
+    pub is_session_generated: bool,
     /// The author, as determined by the node that the client is connected to.
     pub author: Author,
     /// Digest of the client's request (see `digest`); 0: none.
@@ -47,6 +50,7 @@ impl Context {
             deadline,
             forwarded: None,
             is_id_generated: false,
+            is_session_generated: false,
             author: Author::NONE,
             digest: 0,
             is_rewrite: false,

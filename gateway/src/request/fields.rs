@@ -7,6 +7,7 @@ use bytes::Bytes;
 use quorate_cluster::catalog::KEYSPACE_DEFAULT;
 use quorate_proto::v1::{self, pipeline_request::Request};
 
+use crate::request::context::Context;
 use crate::request::key::keyspace_of;
 
 /// The token that starts a new session.
@@ -21,7 +22,11 @@ pub fn default_keyspace(name: &mut String) {
 
 /// Fills in the keyspace, the session, and the enums that a rung's other fields imply. `is_eventual` returns
 /// whether a keyspace's default level is eventual; no other default is ever weakened.
-pub(crate) fn fill_defaults(request: &mut Request, is_eventual: impl FnOnce(&str) -> bool) {
+pub(crate) fn fill_defaults(
+    request: &mut Request,
+    context: &mut Context,
+    is_eventual: impl FnOnce(&str) -> bool,
+) {
     if let Some(name) = request.keyspace_mut() {
         default_keyspace(name);
     }
@@ -36,6 +41,7 @@ pub(crate) fn fill_defaults(request: &mut Request, is_eventual: impl FnOnce(&str
     let consistency = consistency.get_or_insert_default();
     if consistency.session_token.is_empty() && !consistency.no_session {
         consistency.session_token = Bytes::from_static(SESSION_BEGIN);
+        context.is_session_generated = true;
     }
     let lacks_level = |rung: &v1::Rung| {
         rung.level == 0

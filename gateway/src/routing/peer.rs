@@ -46,7 +46,11 @@ impl Gateway {
                 request: Some(request),
                 timeout_ms: 0,
             }),
-            sent_at: self.node().clock().0,
+            sent_at: if context.is_session_generated {
+                0
+            } else {
+                self.node().clock().0
+            },
             author: context.author.0,
             digest: context.digest,
             is_rewrite: context.is_rewrite,

@@ -82,6 +82,7 @@ impl ForwardHandler for Handler {
                 sent_at: (forward.sent_at > 0).then_some(Timestamp(forward.sent_at)),
             }),
             is_id_generated: false,
+            is_session_generated: false,
             author: Author(forward.author),
             digest: forward.digest,
             is_rewrite: forward.is_rewrite,

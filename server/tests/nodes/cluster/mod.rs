@@ -24,6 +24,7 @@ mod eviction;
 mod explain;
 mod failures;
 mod fuzz;
+mod generated_sessions;
 mod indexes;
 mod keys;
 mod large_keys;
