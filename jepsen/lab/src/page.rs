@@ -43,11 +43,27 @@ pub(crate) fn html(results: &Results) -> String {
     let options = &results.plan.options;
     let outcome = results.outcome().name();
     let (total, served) = results.calls();
+    let declared = options
+        .foreign
+        .as_ref()
+        .filter(|store| store.file.is_some());
+    let store = declared.map_or_else(String::new, |store| {
+        let [read, write] = store.level_names();
+        format!(
+            "{}, with reads at {read} and writes at {write}: ",
+            store.manifest.name
+        )
+    });
+    let consistency = options
+        .consistency
+        .as_ref()
+        .map_or_else(String::new, |name| format!(" ({name})"));
     let mut page = format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{name}: {outcome}</title>\
          <style>{STYLE}{PAGE_STYLE}</style><h1>{name}: {headline} <b class=\"{outcome}\">{outcome}</b></h1>\
-         <p>{total} calls, {served:.1} % answered; {nodes} nodes, hosts {hosts}; checked as \
-         {model}: {verdict}</p>",
+         <p>{store}{total} calls, {served:.1} % answered; {nodes} nodes, hosts {hosts}; checked as \
+         {model}{consistency}: {verdict}</p>",
+        store = escape(&store),
         name = options.workload.name(),
         headline = escape(&results.headline()),
         nodes = options.nodes,
