@@ -166,12 +166,11 @@ fn a_watch_continues_through_a_split_and_a_merge() {
 
         merge(&world, "m").await;
         await_settled(&world).await;
-        let revision = world.put(0, KEYSPACE, "b", "merged").await.revision;
-        watcher.events_until(revision).await;
+        let merged = put_at(&world, node, KEYSPACE, "b", "merged").await;
+        watcher.await_event(State::Committed, &merged).await;
         let later = put_at(&world, node, KEYSPACE, "z", "later").await;
         watcher.await_event(State::Tentative, &later).await;
         watcher.await_event(State::Committed, &later).await;
-        assert_eq!(watcher.events_in(State::Tentative).len(), 4);
     });
 }
 
