@@ -8,10 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use quorate_client::config::Config;
-use quorate_client::{Client, ScanOptions};
+use quorate_client::{Client, ClientOptions, ScanOptions};
 use tempfile::TempDir;
 
-use crate::harness::{Cluster, CommandOutput, count_from_env};
+use crate::harness::{Cluster, CommandOutput, READY_TIMEOUT, count_from_env};
 
 /// Number of files in the large-bundle test.
 const FILES: usize = 2000;
@@ -328,7 +328,11 @@ async fn document_export_preserves_formatting() {
 
 /// Counts the keys under `app/` by value.
 async fn generations(cluster: &Cluster) -> BTreeMap<String, usize> {
-    let mut all = Box::pin(cluster.client().scan_all(ScanOptions::prefix("app/")));
+    let client = cluster.client_with(ClientOptions {
+        timeout: READY_TIMEOUT,
+        ..ClientOptions::default()
+    });
+    let mut all = Box::pin(client.scan_all(ScanOptions::prefix("app/")));
     let mut found = BTreeMap::new();
     while let Some(entry) = all.try_next().await.unwrap() {
         let value = String::from_utf8(entry.value.to_vec()).unwrap();
@@ -338,8 +342,25 @@ async fn generations(cluster: &Cluster) -> BTreeMap<String, usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn apply_is_atomic_under_one_kill_of_each_kind() {
+    // Which of these applies take effect depends on the machine's load.
+    kill_applies([1, 2, 16]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn killed_apply_is_atomic() {
+    let (applied, not_applied) = kill_applies(1..=count_from_env("QUORATE_CONFIG_KILLS", 25)).await;
+    assert!(
+        applied > 0 && not_applied > 0,
+        "expected both outcomes: {applied} applied, {not_applied} not applied"
+    );
+}
+
+/// Interrupts one apply per round, and checks that it changed all keys or none. A round's number selects the
+/// moment; multiples of 8 kill the leader, and the others the command. Returns how many applies took effect, and
+/// how many did not.
+async fn kill_applies(rounds: impl IntoIterator<Item = usize>) -> (usize, usize) {
     let mut cluster = Cluster::start(3).await;
     let dir = tempfile::tempdir().unwrap();
     let fill = |generation: usize| {
@@ -349,12 +370,12 @@ async fn killed_apply_is_atomic() {
     };
     let dir = dir.path().to_str().unwrap();
     fill(0);
+    let apply = ["config", "apply", "app", dir, "--timeout", "60s"];
     let started = std::time::Instant::now();
-    cluster.expect(0, &["config", "apply", "app", dir]).await;
+    cluster.expect(0, &apply).await;
     let apply_duration = started.elapsed();
-    let kills = count_from_env("QUORATE_CONFIG_KILLS", 25);
     let (mut applied, mut not_applied) = (0, 0);
-    for round in 1..=kills {
+    for round in rounds {
         fill(round);
         let mut command = cluster.command();
         command.args(["config", "apply", "app", dir]);
@@ -385,19 +406,14 @@ async fn killed_apply_is_atomic() {
             not_applied += 1
         }
     }
-    assert!(
-        applied > 0 && not_applied > 0,
-        "expected both outcomes: {applied} applied, {not_applied} not applied"
-    );
     // The next apply succeeds whatever state the kills left behind.
-    fill(kills + 1);
-    tokio::time::timeout(
-        Duration::from_secs(60),
-        cluster.expect(0, &["config", "apply", "app", dir]),
-    )
-    .await
-    .unwrap();
-    assert_eq!(generations(&cluster).await.len(), 1);
+    fill(usize::MAX);
+    tokio::time::timeout(Duration::from_secs(60), cluster.expect(0, &apply))
+        .await
+        .unwrap();
+    let last = BTreeMap::from([(usize::MAX.to_string(), KILL_TEST_FILES)]);
+    assert_eq!(generations(&cluster).await, last);
+    (applied, not_applied)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

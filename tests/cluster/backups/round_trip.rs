@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{Client, Entry, Got, ReadOptions, WriteOptions};
+use quorate_client::{Client, ClientOptions, Entry, Got, ReadOptions, WriteOptions};
 use quorate_types::LeaseId;
 use quorate_types::rng::SeededRng;
 
 use super::{at_level, run, start_empty_cluster};
-use crate::harness::{Cluster, count_from_env};
+use crate::harness::{Cluster, READY_TIMEOUT, count_from_env};
 
 /// Keyspace names and extra options. Each name encodes the mode and the conflict policy.
 const KINDS: [(&str, &str); 14] = [
@@ -166,24 +166,28 @@ async fn check_contexts(client: &Client) {
 }
 
 fn clients(cluster: &Cluster) -> [Client; KINDS.len()] {
-    let client = cluster.client();
+    let client = cluster.client_with(ClientOptions {
+        timeout: READY_TIMEOUT,
+        ..ClientOptions::default()
+    });
     KINDS.map(|(name, _)| client.keyspace(name).unwrap())
 }
 
-async fn populate(cluster: &Cluster, dir: &str, rng: &mut SeededRng) {
+/// Writes, splits and makes a backup once for each of `split_keys`.
+async fn populate(cluster: &Cluster, dir: &str, split_keys: &[&str], rng: &mut SeededRng) {
     for ((name, extra_args), client) in KINDS.into_iter().zip(clients(cluster)) {
         let (mode, policy) = mode_and_policy(name);
         run(
             cluster,
             0,
-            &format!("keyspace create {name} --mode {mode} --conflict {policy} {extra_args}"),
+            &format!("keyspace create {name} --mode {mode} --conflict {policy} --timeout 60s {extra_args}"),
         )
         .await;
         for id in LEASES.into_iter().filter(|_| mode != "eventual") {
             client.grant_lease(HOUR, Some(id)).await.unwrap();
         }
     }
-    for split_key in ["m", "b", "y"] {
+    for split_key in split_keys {
         for client in clients(cluster) {
             for _ in 0..12 {
                 write(&client, rng).await;
@@ -197,7 +201,7 @@ async fn populate(cluster: &Cluster, dir: &str, rng: &mut SeededRng) {
             run(
                 cluster,
                 0,
-                &format!("range split {split_key} --keyspace {name}"),
+                &format!("range split {split_key} --keyspace {name} --timeout 60s"),
             )
             .await;
         }
@@ -231,23 +235,31 @@ async fn indexes_and_eviction_limit_are_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restored_node_equals_original() {
+    restore_and_compare(1, &["m", "b"], 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn restored_cluster_equals_original() {
     for seed in 0..count_from_env("QUORATE_SEEDS", 1) {
-        let work = tempfile::tempdir().unwrap();
-        let dir = work.path().to_str().unwrap();
-        let original = start_empty_cluster(3).await;
-        populate(&original, dir, &mut SeededRng::new(seed as u64)).await;
-        let expected =
-            futures::future::join_all(clients(&original).iter().map(dump_keyspace)).await;
-        drop(original);
-        let restored = start_empty_cluster(3).await;
-        run(&restored, 0, &format!("backup restore {dir}")).await;
-        for (client, expected) in clients(&restored).iter().zip(expected) {
-            assert_eq!(dump_keyspace(client).await, expected, "seed {seed}");
-            if let ("mixed" | "eventual", "siblings") = mode_and_policy(client.keyspace_name()) {
-                check_contexts(client).await;
-            }
+        restore_and_compare(3, &["m", "b", "y"], seed as u64).await;
+    }
+}
+
+async fn restore_and_compare(nodes: u64, split_keys: &[&str], seed: u64) {
+    let work = tempfile::tempdir().unwrap();
+    let dir = work.path().to_str().unwrap();
+    let original = start_empty_cluster(nodes).await;
+    populate(&original, dir, split_keys, &mut SeededRng::new(seed)).await;
+    let expected = futures::future::join_all(clients(&original).iter().map(dump_keyspace)).await;
+    drop(original);
+    let restored = start_empty_cluster(nodes).await;
+    run(&restored, 0, &format!("backup restore {dir}")).await;
+    for (client, expected) in clients(&restored).iter().zip(expected) {
+        assert_eq!(dump_keyspace(client).await, expected, "seed {seed}");
+        if let ("mixed" | "eventual", "siblings") = mode_and_policy(client.keyspace_name()) {
+            check_contexts(client).await;
         }
     }
 }
