@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use crate::harness::{Cluster, wait_until};
+use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 use crate::load::{Load, check};
+use crate::ports::fetch;
 
 const WRITES: u64 = 500;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -59,6 +60,18 @@ async fn check_old_node_cannot_rejoin(
     let dir = cluster.node(lost).dir.clone();
     std::fs::rename(saved_dir, dir).unwrap();
     cluster.node(lost).start();
+    let http = cluster.node(lost).http;
+    wait_until(
+        "the old node to report its removal",
+        READY_TIMEOUT,
+        async || {
+            std::net::TcpStream::connect(http).is_ok()
+                && fetch(http, "GET /readyz", &[])
+                    .await
+                    .contains("permanently removed")
+        },
+    )
+    .await;
     let endpoint = cluster.node(lost).listen.to_string();
     let options = quorate_client::ClientOptions {
         endpoints: vec![endpoint],
@@ -71,10 +84,11 @@ async fn check_old_node_cannot_rejoin(
         ..quorate_client::ReadOptions::default()
     };
     // It may forward requests to other nodes, but must not serve them from its own replicas.
-    wait_until("the old node's removal", WAIT_TIMEOUT, async || {
+    wait_until("the old node to stop serving", WAIT_TIMEOUT, async || {
         match old.get_with("load/0/once-0", stale.clone()).await {
             Ok(got) => got.receipt.node.0 != lost,
-            Err(_) => true,
+            // The other nodes send no heartbeats to a removed node.
+            Err(error) => error.reason() == Some(quorate_types::Reason::NoLeader),
         }
     })
     .await;

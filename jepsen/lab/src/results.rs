@@ -48,6 +48,8 @@ pub struct Results {
     pub(crate) counterexample: Option<Counterexample>,
     pub(crate) receipts: ReceiptReport,
     pub(crate) write_audit: WriteAudit,
+    /// Why the workload's own checks prove too little.
+    pub(crate) workload_gap: Option<String>,
     pub(crate) schedule: Vec<ScheduledFault>,
     pub(crate) counts: Counts,
     /// The calls before the final reads.
@@ -95,6 +97,7 @@ impl Results {
         // An anomaly is evidence, however few calls it took.
         if self.verdict() != Verdict::Invalid {
             reasons.extend(gaps(&self.check.evidence, self.load_counts, self.counts));
+            reasons.extend(self.workload_gap.clone());
             if let unread @ 1.. = self.write_audit.unread {
                 reasons.push(format!(
                     "{unread} of the acknowledged writes had no final read"

@@ -87,6 +87,7 @@ pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, 
     let counterexample = Counterexample::read(&history, &check.report, &data.faults);
     let results = Results {
         write_audit: workload.write_audit(),
+        workload_gap: workload.evidence_gap(),
         violations,
         check,
         counterexample: counterexample.map_err(|error| LabError::file(history, error))?,

@@ -5,6 +5,7 @@
 //! index, and a quorum query must not find a value that a quorum write has replaced.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -31,6 +32,8 @@ const QUORUM: Level = Level::Eventual {
     ack: Ack::Disk,
 };
 const VIOLATIONS_MAX: usize = 10;
+/// A run with fewer completed comparisons is inconclusive.
+const COMPARISONS_MIN: u64 = 3;
 
 /// The `index` workload.
 pub(super) struct Index {
@@ -39,6 +42,8 @@ pub(super) struct Index {
     /// The negative control: callers maintain their own index entries, and write each after its value.
     is_manual: bool,
     violations: Mutex<Vec<String>>,
+    /// Completed comparisons of the index with a scan or with a replaced value.
+    comparisons: AtomicU64,
 }
 
 fn read_options(ladder: Ladder) -> ReadOptions {
@@ -71,6 +76,7 @@ impl Index {
             level: level.unwrap_or(Level::Linearizable),
             is_manual,
             violations: Mutex::default(),
+            comparisons: AtomicU64::new(0),
         }
     }
 
@@ -155,6 +161,7 @@ impl Index {
         };
         let mut scanned: Vec<Entry> = client.scan_all(scan).try_collect().await?;
         scanned.sort_by(|one, other| one.key.cmp(&other.key));
+        self.comparisons.fetch_add(1, Ordering::Relaxed);
         if indexed != scanned {
             let lacking = |all: &[Entry], other: &[Entry]| {
                 Vec::from_iter(all.iter().filter(|row| !other.contains(row)).cloned())
@@ -184,6 +191,7 @@ impl Index {
                     "the index still lists the replaced value {replaced}"
                 ));
             }
+            self.comparisons.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())
     }
@@ -205,7 +213,7 @@ impl Workload for Index {
 
     async fn step(&self, caller: &mut Caller) {
         let key = self.keys.key(&mut caller.random);
-        // Ignore failed comparisons. They prove nothing, and the recorded calls already measure availability.
+        // Faults may make a comparison fail. `evidence_gap` requires that enough of them complete.
         match (self.level.is_eventual(), caller.random.below(100)) {
             (false, 0..45) => self.write_register(caller, key).await,
             (false, 45..95) => self.read(caller, "read", key, self.level).await,
@@ -237,6 +245,13 @@ impl Workload for Index {
     fn breaches(&self) -> Vec<String> {
         let breaches = self.violations.lock().expect("lock is not poisoned");
         breaches.clone()
+    }
+
+    fn evidence_gap(&self) -> Option<String> {
+        let count = self.comparisons.load(Ordering::Relaxed);
+        (count < COMPARISONS_MIN).then(|| {
+            format!("{count} index comparisons completed; the minimum is {COMPARISONS_MIN}")
+        })
     }
 
     fn model(&self) -> (Model, Options) {

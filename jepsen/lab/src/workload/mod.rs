@@ -574,6 +574,11 @@ pub(crate) trait Workload: Send + Sync {
         Vec::new()
     }
 
+    /// Why the workload's own checks prove too little, if they do. This makes the run inconclusive.
+    fn evidence_gap(&self) -> Option<String> {
+        None
+    }
+
     /// The model and options that the history is checked against.
     fn model(&self) -> (Model, Options);
 }

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use quorate_gateway::Limits;
-use quorate_proto::v1::{self, pipeline_request::Request};
+use quorate_proto::v1::outcome_response::State;
+use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::{Effect, Reason};
 use tokio::time::Instant;
 use tonic::Code;
@@ -93,13 +94,13 @@ fn writes_without_a_majority_report_their_effect_accurately() {
         }
         if let Some(handle) = handle {
             // Once the range has reported the outcome, the value no longer changes.
-            let outcome_request = || {
-                Request::Outcome(v1::OutcomeRequest {
-                    handle: handle.clone(),
-                })
+            let request = Request::Outcome(v1::OutcomeRequest { handle });
+            let value = match world.request(0, request).await.unwrap() {
+                Response::Outcome(outcome) if outcome.state() == State::Applied => "lost",
+                Response::Outcome(outcome) if outcome.state() == State::NotApplied => "kept",
+                other => panic!("{other:?}"),
             };
-            world.request(0, outcome_request()).await.unwrap();
-            let value = world.value(0, "default", "k").await.unwrap();
+            assert_eq!(world.value(0, "default", "k").await.unwrap(), value);
             tokio::time::sleep(Duration::from_secs(5)).await;
             assert_eq!(world.value(1, "default", "k").await.unwrap(), value);
         }
