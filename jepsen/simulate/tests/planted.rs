@@ -9,34 +9,62 @@ use quorate_simulate::{
 };
 use quorate_types::planted::{Bug, Bugs};
 
+use Symptom::{OnlyWithBug, Text};
+
 /// Maximum number of seeds to try per bug. The rarest bug appears in about one seed in fifty.
 const SEEDS_MAX: u64 = 300;
 const HOUR_MS: i64 = 3_600_000;
 
+/// What shows that a run failed because of its planted bug.
+#[derive(Clone, Copy, Debug)]
+enum Symptom {
+    /// A problem contains this text.
+    Text(&'static str),
+    /// The same seed passes without the bug. For bugs that no one check is specific to.
+    OnlyWithBug,
+}
+
 /// Runs seeds with a planted bug until one exposes it.
-fn assert_detected(first: u64, family: Family, work: Workload, bug: Bug) {
+fn assert_detected(first: u64, family: Family, work: Workload, bug: Bug, symptom: Symptom) {
     let options = Options {
         family,
         workloads: vec![work],
         planted: bug.into(),
         ..Options::default()
     };
-    find_failing_seed(first, &options);
+    find_failing_seed(first, &options, symptom);
 }
 
-fn find_failing_seed(first: u64, options: &Options) {
+fn find_failing_seed(first: u64, options: &Options, symptom: Symptom) {
+    let without_bug = Options {
+        planted: Bugs::default(),
+        ..options.clone()
+    };
     for seed in first..first + SEEDS_MAX {
-        let outcome = run(&Plan::from_seed(seed, options), &RunHandle::new(false));
-        if let Some(problem) = outcome.problems.first() {
+        let problems_of = |options: &Options| {
+            run(&Plan::from_seed(seed, options), &RunHandle::new(false)).problems
+        };
+        let problems = problems_of(options);
+        let found = match symptom {
+            Text(text) => problems.iter().find(|it| it.contains(text)),
+            OnlyWithBug => problems
+                .first()
+                .filter(|_| problems_of(&without_bug).is_empty()),
+        };
+        if let Some(problem) = found {
             println!("seed {seed}: {problem}");
             return;
         }
     }
-    panic!("bug not detected in {SEEDS_MAX} seeds starting at {first}");
+    panic!("no {symptom:?} in {SEEDS_MAX} seeds starting at {first}");
 }
 
 /// The problems of three nodes that run the register workload with exactly these faults, all at once.
 fn problems_with(faults: &[Fault], planted: Bugs) -> Vec<String> {
+    problems_with_settings(&[], faults, planted)
+}
+
+fn problems_with_settings(extra: &[&str], faults: &[Fault], planted: Bugs) -> Vec<String> {
     let settings = ["keys=2", "pause-millis=20", "ranges=1", "liveness=0"];
     let options = Options {
         family: Family::Calm,
@@ -44,7 +72,11 @@ fn problems_with(faults: &[Fault], planted: Bugs) -> Vec<String> {
         clients: Some(6),
         time: Some(Duration::from_secs(5)),
         workloads: vec![Workload::Registers],
-        settings: settings.map(|text| Setting::parse(text).unwrap()).into(),
+        settings: settings
+            .iter()
+            .chain(extra)
+            .map(|text| Setting::parse(text).unwrap())
+            .collect(),
         planted,
         ..Options::default()
     };
@@ -77,7 +109,13 @@ fn ignoring_future_revisions_is_detected() {
 
 #[test]
 fn single_lying_sync_is_detected() {
-    assert_detected(26, Family::All, Workload::Registers, Bug::LyingSync);
+    assert_detected(
+        26,
+        Family::All,
+        Workload::Registers,
+        Bug::LyingSync,
+        OnlyWithBug,
+    );
 }
 
 /// An isolated leader whose clock is set back keeps trusting its lease.
@@ -103,7 +141,13 @@ fn wall_clock_lease_is_detected() {
 #[test]
 #[ignore = "slow: searches many seeds"]
 fn hint_resurrecting_collected_value_is_detected() {
-    assert_detected(78, Family::All, Workload::Siblings, Bug::ReviveCollected);
+    assert_detected(
+        78,
+        Family::All,
+        Workload::Siblings,
+        Bug::ReviveCollected,
+        OnlyWithBug,
+    );
 }
 
 #[test]
@@ -113,6 +157,7 @@ fn reused_replica_number_is_detected() {
         Family::Topology,
         Workload::Registers,
         Bug::ReuseReplicaNumber,
+        OnlyWithBug,
     );
 }
 
@@ -130,14 +175,32 @@ fn unreserved_compare_keys_are_detected() {
         planted: Bug::ReserveOnlyWrites.into(),
         ..Options::default()
     };
-    find_failing_seed(72, &options);
+    find_failing_seed(76, &options, Text("a cycle"));
 }
 
 #[test]
 fn inconsistent_indexes_are_detected() {
-    assert_detected(0, Family::All, Workload::Index, Bug::IndexAfterValue);
-    assert_detected(0, Family::All, Workload::EventualIndex, Bug::TrustEntries);
-    assert_detected(0, Family::All, Workload::Unique, Bug::IgnoreClaims);
+    assert_detected(
+        0,
+        Family::All,
+        Workload::Index,
+        Bug::IndexAfterValue,
+        Text("the index lacks"),
+    );
+    assert_detected(
+        0,
+        Family::All,
+        Workload::EventualIndex,
+        Bug::TrustEntries,
+        Text("the index lacks"),
+    );
+    assert_detected(
+        0,
+        Family::All,
+        Workload::Unique,
+        Bug::IgnoreClaims,
+        Text("two keys have the term"),
+    );
 }
 
 #[test]
@@ -147,39 +210,57 @@ fn replacing_unseen_values_breaks_a_guarantee_of_levels() {
         planted: Bug::TentativeAsPut.into(),
         ..Options::default()
     };
-    find_failing_seed(0, &options);
+    find_failing_seed(0, &options, Text("no write was allowed to replace"));
 }
 
 /// Release 2 had this bug. It is too rare for the default sweep to find it reliably.
 #[test]
 #[ignore = "slow: searches many seeds"]
 fn token_applied_to_another_range_is_detected() {
-    assert_detected(181, Family::All, Workload::Tokens, Bug::TokenInAnyRange);
+    assert_detected(
+        181,
+        Family::All,
+        Workload::Tokens,
+        Bug::TokenInAnyRange,
+        OnlyWithBug,
+    );
+}
+
+#[test]
+fn lease_read_despite_a_wrong_clock_is_detected() {
+    let settings = ["lease-bound-millis=100", "regions=0"];
+    let problems_of =
+        |planted| problems_with_settings(&settings, &[Fault::ClockSkew(1, 400)], planted);
+    let problems = problems_of(Bug::LeaseDespiteWrongClock.into());
+    assert!(
+        problems.iter().any(|it| it.contains("lease read although")),
+        "{problems:?}"
+    );
+    assert_eq!(problems_of(Bugs::default()), [""; 0]);
 }
 
 /// The simulator passed while release 2 had these bugs. Each seed is from the default sweep.
 #[test]
 #[ignore = "slow"]
 fn default_seeds_detect_bugs_of_release_2() {
-    for (seed, bug) in [
-        (97, Bug::UnverifiedSnapshot),
-        (152, Bug::TransferWithoutTimeout),
-        (10, Bug::AbsorbWholeKeys),
-        (16, Bug::DelayAsClockOffset),
-        (41, Bug::LeaseDespiteWrongClock),
-        (26, Bug::CounterExpiresInParts),
-        (22, Bug::DefaultTtlForLeasedKeys),
-        (3, Bug::DeleteAlwaysCounts),
-        (37, Bug::EstimateIgnoresLosses),
-        (1, Bug::NoCheckQuorum),
-        (0, Bug::IgnoreStalledDisk),
-        (8, Bug::ForwardToAnyProcess),
-        (27, Bug::QuiescedAfterRestart),
+    for (seed, bug, symptom) in [
+        (97, Bug::UnverifiedSnapshot, Text("the earlier write")),
+        (152, Bug::TransferWithoutTimeout, OnlyWithBug),
+        (10, Bug::AbsorbWholeKeys, Text("oversized log entry")),
+        (16, Bug::DelayAsClockOffset, Text("unfounded refusal")),
+        (26, Bug::CounterExpiresInParts, Text("counters: partial")),
+        (37, Bug::DefaultTtlForLeasedKeys, Text("leases: expired")),
+        (3, Bug::DeleteAlwaysCounts, OnlyWithBug),
+        (37, Bug::EstimateIgnoresLosses, Text("estimate of")),
+        (1, Bug::NoCheckQuorum, OnlyWithBug),
+        (0, Bug::IgnoreStalledDisk, OnlyWithBug),
+        (8, Bug::ForwardToAnyProcess, OnlyWithBug),
+        (27, Bug::QuiescedAfterRestart, OnlyWithBug),
     ] {
         let options = Options {
             planted: bug.into(),
             ..Options::default()
         };
-        find_failing_seed(seed, &options);
+        find_failing_seed(seed, &options, symptom);
     }
 }

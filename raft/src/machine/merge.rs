@@ -192,7 +192,7 @@ mod tests {
         let meta = merged_meta(ranges, &successor).unwrap();
         let mut machine = Machine::restore(meta).unwrap();
         assert!(machine.ended().is_none());
-        assert_eq!(machine.last_revision(), last);
+        assert_eq!(machine.last_revision(), last, "revision after the merge");
         assert_eq!(machine.expiry().due(u64::MAX, 9).len(), 4);
         let leases: Vec<LeaseId> = machine.leases().ids().collect();
         assert_eq!(leases, [LeaseId(lease(b'a'))]);
@@ -223,6 +223,7 @@ mod tests {
     fn using_only_left_parent_revisions_is_detected() {
         assert_detected(
             Bug::RevisionsOfLeft,
+            "revision after the merge",
             merged_range_keeps_the_guarantees_of_both_parents,
         );
     }

@@ -10,12 +10,12 @@ use quorate_types::{Author, Revision};
 
 use super::Store;
 
-/// Runs a test with a planted bug and asserts that it fails.
-pub(crate) fn assert_detected(bug: Bug, test: fn()) {
+/// Runs a test with a planted bug and asserts that it fails with `symptom` in its message.
+pub(crate) fn assert_detected(bug: Bug, symptom: &str, test: fn()) {
     plant_in_thread(bug.into());
-    let result = std::panic::catch_unwind(test);
+    let is_detected = quorate_seeds::fails_with(symptom, test);
     plant_in_thread(Bugs::default());
-    assert!(result.is_err(), "planted bug not detected: {bug:?}");
+    assert!(is_detected, "{bug:?} did not cause {symptom:?}");
 }
 
 /// Keys in a map.

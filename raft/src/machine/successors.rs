@@ -194,7 +194,7 @@ mod tests {
     #[test]
     fn lease_owned_by_both_successors_is_detected() {
         let test = successors_inherit_dedup_state_and_their_own_records;
-        assert_detected(Bug::LeasesWithBoth, test);
+        assert_detected(Bug::LeasesWithBoth, "inherited leases", test);
     }
 
     #[test]
@@ -252,7 +252,7 @@ mod tests {
             assert!(machine.ended().is_none());
             assert_eq!(machine.closed(), parent.closed());
             let ids: Vec<LeaseId> = machine.leases().ids().collect();
-            assert_eq!(ids, [LeaseId(lease(home))]);
+            assert_eq!(ids, [LeaseId(lease(home))], "inherited leases");
             let attached: Vec<&Bytes> = machine.leases().keys_of(name).collect();
             assert_eq!(attached, [&key(own)]);
             let due = machine.expiry().due(u64::MAX, 9);

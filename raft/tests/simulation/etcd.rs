@@ -359,5 +359,6 @@ fn unpersisted_revision_counter_is_detected() {
         planted: Bug::ForgetRevisions.into(),
         ..Settings::default()
     };
-    assert_detected(10, &settings, |violation| !violation.is_empty(), etcd);
+    let went_back = |it: &str| it.contains("revision") && it.contains("was acknowledged");
+    assert_detected(10, &settings, went_back, etcd);
 }

@@ -6,6 +6,7 @@
 #![allow(clippy::print_stdout)]
 
 use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Reads a number from an environment variable. Returns `None` if it is unset or empty.
@@ -80,4 +81,15 @@ pub fn any_seed_finds(mut seeds: Range<u64>, find: impl Fn(u64) -> Option<String
         return true;
     }
     seeds.any(finds)
+}
+
+/// Whether `test` panics with a message that contains `symptom`. Another panic, such as a timeout in the
+/// setup, does not show that the test detects a planted bug.
+pub fn fails_with(symptom: &str, test: impl FnOnce()) -> bool {
+    let Err(panic) = catch_unwind(AssertUnwindSafe(test)) else {
+        return false;
+    };
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    let message = formatted.or_else(|| panic.downcast_ref::<&str>().copied());
+    message.is_some_and(|message| message.contains(symptom))
 }

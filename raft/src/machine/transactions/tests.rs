@@ -164,7 +164,11 @@ fn part_applies_at_the_commit_revision() {
     assert_eq!(range.0.complete_revision(), range.0.closed());
     // A late duplicate of the `Prepare` reserves nothing.
     let late = range.apply(35, prepare(1, "b", "c"));
-    assert_eq!(late.outcome, refused(ApplyRefusal::AttemptExpired));
+    assert_eq!(
+        late.outcome,
+        refused(ApplyRefusal::AttemptExpired),
+        "prepared again"
+    );
 }
 
 #[test]
@@ -202,7 +206,7 @@ fn decide(number: u64, above: u64) -> Operation {
 fn home_commits_above_reads_and_never_after_deadline_or_abort() {
     let mut home = Range::new();
     let first = home.apply(10, decide(1, 70));
-    assert_eq!(first.revision, Revision(71));
+    assert_eq!(first.revision, Revision(71), "commit below a read");
     let verdict = |home: &Range, number| {
         let attempt = Attempt::from_wire(attempt(number).as_ref());
         home.0.verdict(attempt)
@@ -228,7 +232,7 @@ fn home_commits_above_reads_and_never_after_deadline_or_abort() {
         assert_eq!(
             late.outcome,
             refused(ApplyRefusal::AttemptExpired),
-            "{number}"
+            "late commit: {number}"
         );
     }
     assert_eq!(verdict(&home, 4), Verdict::Closed);
@@ -254,7 +258,11 @@ fn split_waits_for_reservations_and_keeps_decisions() {
         })
     };
     let blocked = range.apply(12, end());
-    assert_eq!(blocked.outcome, refused(ApplyRefusal::Reserved));
+    assert_eq!(
+        blocked.outcome,
+        refused(ApplyRefusal::Reserved),
+        "ended while reserved"
+    );
     let other = range.apply(13, prepare(3, "c", "d"));
     assert_eq!(other.outcome, refused(ApplyRefusal::Reserved));
     assert!(range.restored().transactions.is_draining());
@@ -265,7 +273,10 @@ fn split_waits_for_reservations_and_keeps_decisions() {
     let [lower, upper] = successors
         .each_ref()
         .map(|successor| Machine::restore(successor_meta(&stored, successor).unwrap()).unwrap());
-    assert!(lower.transactions().decided().next().is_none());
+    assert!(
+        lower.transactions().decided().next().is_none(),
+        "decision in the wrong successor"
+    );
     assert_eq!(upper.transactions().decided().count(), 1);
     assert!(!lower.transactions.is_draining() && !lower.transactions.finished.is_empty());
 }
@@ -301,7 +312,8 @@ fn mixed_range_part_uses_the_dot_of_the_applying_entry() {
     for blocked in [absorb("b"), absorb("c"), tentative] {
         assert_eq!(
             range.apply(21, blocked).outcome,
-            refused(ApplyRefusal::Reserved)
+            refused(ApplyRefusal::Reserved),
+            "wrote a reserved key"
         );
     }
     range.apply(40, absorb("a"));
@@ -341,7 +353,10 @@ fn reserved_value_does_not_expire() {
             whole_counters: false,
         }),
     );
-    assert!(range.1.get(&key("b")).unwrap().is_some());
+    assert!(
+        range.1.get(&key("b")).unwrap().is_some(),
+        "reserved value expired"
+    );
     range.apply(21, finish(1, 0));
     range.apply(
         22,
@@ -366,7 +381,11 @@ fn prepare_reserves_quota_for_the_larger_branch() {
     range.0 = range.restored();
     for other in [plain_put("c"), prepare(2, "a", "d"), decide(3, 0)] {
         let full = range.apply(11, other);
-        assert_eq!(full.outcome, refused(ApplyRefusal::QuotaExceeded));
+        assert_eq!(
+            full.outcome,
+            refused(ApplyRefusal::QuotaExceeded),
+            "used reserved quota"
+        );
     }
     range.apply(20, finish(1, 15));
     let fits = range.apply(21, plain_put("c"));
@@ -378,26 +397,33 @@ fn prepare_reserves_quota_for_the_larger_branch() {
 #[test]
 fn planted_home_bugs_are_detected() {
     let test = home_commits_above_reads_and_never_after_deadline_or_abort;
-    for bug in [Bug::DecideBelow, Bug::DecideLate, Bug::ForgetEarly] {
-        assert_detected(bug, test);
-    }
+    assert_detected(Bug::DecideBelow, "commit below a read", test);
+    assert_detected(Bug::DecideLate, "late commit", test);
+    assert_detected(Bug::ForgetEarly, "kept until deadline", test);
 }
 
 #[test]
 fn planted_split_bugs_are_detected() {
     let test = split_waits_for_reservations_and_keeps_decisions;
-    for bug in [Bug::EndWhileReserved, Bug::DecisionsWithFirstSuccessor] {
-        assert_detected(bug, test);
-    }
+    assert_detected(Bug::EndWhileReserved, "ended while reserved", test);
+    assert_detected(
+        Bug::DecisionsWithFirstSuccessor,
+        "decision in the wrong successor",
+        test,
+    );
 }
 
 #[test]
 fn planted_reservation_bugs_are_detected() {
     let test = part_applies_at_the_commit_revision;
-    assert_detected(Bug::PrepareAgain, test);
+    assert_detected(Bug::PrepareAgain, "prepared again", test);
     let test = mixed_range_part_uses_the_dot_of_the_applying_entry;
-    assert_detected(Bug::AbsorbReserved, test);
-    assert_detected(Bug::ExpireReserved, reserved_value_does_not_expire);
+    assert_detected(Bug::AbsorbReserved, "wrote a reserved key", test);
+    assert_detected(
+        Bug::ExpireReserved,
+        "reserved value expired",
+        reserved_value_does_not_expire,
+    );
     let test = prepare_reserves_quota_for_the_larger_branch;
-    assert_detected(Bug::QuotaIgnoresReserved, test);
+    assert_detected(Bug::QuotaIgnoresReserved, "used reserved quota", test);
 }

@@ -79,7 +79,11 @@ async fn await_contents(world: &TestCluster, expected: &Contents) {
     for node in 0..world.nodes.len() {
         while contents(world, node).await.as_ref() != Some(expected) {
             if Instant::now() > until {
-                assert_eq!(contents(world, node).await.as_ref(), Some(expected));
+                assert_eq!(
+                    contents(world, node).await.as_ref(),
+                    Some(expected),
+                    "wrong records"
+                );
             }
             sleep(Duration::from_millis(100)).await;
         }
@@ -167,7 +171,7 @@ fn writes_on_an_isolated_node_outlive_the_recorded_lineage() {
 #[test]
 fn detects_successors_losing_records() {
     let isolate = |seed| isolate_during_splits(seed, &["m".to_owned()]);
-    assert_bug_detected(Bug::SuccessorsWithoutRows, 1, isolate);
+    assert_bug_detected(Bug::SuccessorsWithoutRows, "wrong records", 1, isolate);
 }
 
 /// The session's write goes to the left range. The right range must learn its dot too.

@@ -178,7 +178,7 @@ fn at_each_level(seed: u64) {
         for turn in 2..5 {
             mutate_keys(&world, "people", &mut model, turn).await;
             let all = query_all(&world, query("people", "", "linearizable")).await;
-            assert_eq!(all, expected(&model, ""));
+            assert_eq!(all, expected(&model, ""), "wrong index rows");
         }
         tokio::time::sleep(Duration::from_secs(3)).await;
         for at in ["linearizable", "bounded:1000", "stale", "eventual"] {
@@ -207,8 +207,8 @@ fn an_index_built_during_writes_matches_a_scan_at_each_level() {
 
 #[test]
 fn detects_late_index_updates_and_unverified_entries() {
-    assert_bug_detected(Bug::IndexAfterValue, 3, at_each_level);
-    assert_bug_detected(Bug::TrustEntries, 3, at_each_level);
+    assert_bug_detected(Bug::IndexAfterValue, "wrong index rows", 3, at_each_level);
+    assert_bug_detected(Bug::TrustEntries, "wrong index rows", 3, at_each_level);
 }
 
 #[test]

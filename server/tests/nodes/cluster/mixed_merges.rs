@@ -106,7 +106,7 @@ fn a_merge_waits_for_every_node_that_may_hold_a_write() {
 
 #[test]
 fn detects_merge_with_outstanding_dots() {
-    assert_bug_detected(Bug::MergeWithDotsInFlight, 1, |_| {
+    assert_bug_detected(Bug::MergeWithDotsInFlight, "is lost", 1, |_| {
         merge_with_isolated_stand_in(63)
     });
 }
@@ -145,7 +145,9 @@ fn writes_during_a_merge_reach_the_successor() {
 
 #[test]
 fn detects_separate_dot_counters_during_a_merge() {
-    assert_bug_detected(Bug::SeparateDotCounters, 1, |_| isolate_at_end_of_merge(64));
+    assert_bug_detected(Bug::SeparateDotCounters, "is lost", 1, |_| {
+        isolate_at_end_of_merge(64)
+    });
 }
 
 fn hints_outlast_their_range(seed: u64) {
@@ -172,7 +174,7 @@ fn hints_for_both_ranges_reach_their_successor() {
 
 #[test]
 fn detects_successor_without_hints() {
-    assert_bug_detected(Bug::SuccessorsWithoutHints, 1, |_| {
+    assert_bug_detected(Bug::SuccessorsWithoutHints, "is lost", 1, |_| {
         hints_outlast_their_range(67)
     });
 }

@@ -93,7 +93,11 @@ fn isolate_during_split(seed: u64) {
                 "11" => "other",
                 _ => "second",
             };
-            assert_eq!((&value[..], got.siblings.len()), (expected, 0), "{key}");
+            assert_eq!(
+                (&value[..], got.siblings.len()),
+                (expected, 0),
+                "wrong value: {key}"
+            );
         }
         assert_eq!(world.value(0, KEYSPACE, "20").await.unwrap(), "first");
         await_settled(&world).await;
@@ -107,7 +111,12 @@ fn writes_on_an_isolated_node_survive_a_split() {
 
 #[test]
 fn detects_successors_losing_overlay_rows() {
-    assert_bug_detected(Bug::SuccessorsWithoutRows, 1, isolate_during_split);
+    assert_bug_detected(
+        Bug::SuccessorsWithoutRows,
+        "wrong value",
+        1,
+        isolate_during_split,
+    );
 }
 
 async fn increment(world: &TestCluster, node: usize, key: &str, at: &str) {

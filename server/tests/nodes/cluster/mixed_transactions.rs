@@ -91,7 +91,7 @@ fn both_stores_write(seed: u64) {
             for (at, key) in KEYS.iter().enumerate() {
                 let found = values(&world, (round + at) % 4, key, &Bytes::new()).await;
                 let ours: Vec<_> = found.iter().filter(|one| *one != "beside").collect();
-                assert_eq!(ours, [&value], "{key} of {found:?}");
+                assert_eq!(ours, [&value], "wrong committed value: {key} of {found:?}");
             }
         }
         stop.store(true, Ordering::Relaxed);
@@ -109,7 +109,12 @@ fn a_transaction_survives_concurrent_eventual_writes() {
 
 #[test]
 fn detects_dots_derived_from_the_commit_timestamp() {
-    assert_bug_detected(Bug::DotFromDecision, 10, both_stores_write);
+    assert_bug_detected(
+        Bug::DotFromDecision,
+        "wrong committed value",
+        10,
+        both_stores_write,
+    );
 }
 
 #[test]

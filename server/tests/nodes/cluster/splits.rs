@@ -262,7 +262,7 @@ pub async fn assert_outcome_known(
     range: RangeId,
 ) {
     match world.request(2, put_with_id(key, sequence)).await.unwrap() {
-        Response::Put(again) => assert!(again.receipt.unwrap().replayed, "{key}"),
+        Response::Put(again) => assert!(again.receipt.unwrap().replayed, "applied twice: {key}"),
         other => panic!("{other:?}"),
     }
     let request = RequestId {
@@ -274,7 +274,9 @@ pub async fn assert_outcome_known(
         handle: handle.to_string(),
     };
     match world.request(3, Request::Outcome(pending)).await.unwrap() {
-        Response::Outcome(delivered) => assert_eq!(delivered.state(), State::Applied, "{key}"),
+        Response::Outcome(delivered) => {
+            assert_eq!(delivered.state(), State::Applied, "wrong outcome: {key}")
+        }
         other => panic!("{other:?}"),
     }
 }
@@ -324,20 +326,20 @@ fn both_halves_inherit_the_state_of_their_parent() {
 
 #[test]
 fn detects_successors_losing_parent_state() {
-    for bug in [
-        Bug::SuccessorsWithoutDedup,
-        Bug::SuccessorsWithoutLeases,
-        Bug::SuccessorsWithoutRevisions,
-        Bug::SuccessorsWithoutHistory,
-        Bug::OutcomeOfFirstSuccessor,
+    for (bug, symptom) in [
+        (Bug::SuccessorsWithoutDedup, "applied twice"),
+        (Bug::SuccessorsWithoutLeases, "no lease"),
+        (Bug::SuccessorsWithoutRevisions, "revisions have gone back"),
+        (Bug::SuccessorsWithoutHistory, "resumed watch"),
+        (Bug::OutcomeOfFirstSuccessor, "wrong outcome"),
     ] {
-        assert_bug_detected(bug, 1, |_| check_state_after_split(52));
+        assert_bug_detected(bug, symptom, 1, |_| check_state_after_split(52));
     }
 }
 
 #[test]
 fn detects_applying_entries_after_a_range_ends() {
-    assert_bug_detected(Bug::ApplyAfterEnd, 5, check_batches);
+    assert_bug_detected(Bug::ApplyAfterEnd, "lost batch write", 5, check_batches);
 }
 
 fn split_concurrently(seed: u64) {
@@ -362,7 +364,12 @@ fn split_concurrently(seed: u64) {
 #[test]
 fn two_nodes_begin_splits_at_the_same_time() {
     split_concurrently(59);
-    assert_bug_detected(Bug::BlindCatalog, 10, split_concurrently);
+    assert_bug_detected(
+        Bug::BlindCatalog,
+        "split produced no successor",
+        10,
+        split_concurrently,
+    );
 }
 
 fn check_state_after_split(seed: u64) {
@@ -402,7 +409,11 @@ fn check_state_after_split(seed: u64) {
         };
         let mut watcher = crate::cluster::watches::resume(&world, 2, resumed).await;
         let delivered = watcher.events_until(late.max(missed)).await;
-        assert_eq!(delivered, ["y=replaced", "y=missed", "b=late"]);
+        assert_eq!(
+            delivered,
+            ["y=replaced", "y=missed", "b=late"],
+            "resumed watch"
+        );
         // A request sent to the parent may have been applied by either successor.
         world.request(0, put_with_id("x", 2)).await.unwrap();
         assert_outcome_known(&world, ("x", 2), parent).await;
@@ -486,7 +497,12 @@ fn batches_go_through_splits_and_merges() {
 
 #[test]
 fn detects_partial_batch_treated_as_complete_after_a_merge() {
-    assert_bug_detected(Bug::DedupAcrossMergedRanges, 30, check_batches);
+    assert_bug_detected(
+        Bug::DedupAcrossMergedRanges,
+        "lost batch write",
+        30,
+        check_batches,
+    );
 }
 
 fn check_batches(seed: u64) {
@@ -515,7 +531,11 @@ fn check_batches(seed: u64) {
                         assert_eq!(result.error, None, "{key}, {turns}");
                         let entry = world.get(1, get(KEYSPACE, key)).await.entry.unwrap();
                         let expected = (value.clone().into(), result.revision);
-                        assert_eq!((entry.value, entry.revision), expected, "{key}");
+                        assert_eq!(
+                            (entry.value, entry.revision),
+                            expected,
+                            "lost batch write: {key}"
+                        );
                     }
                 }
                 turns

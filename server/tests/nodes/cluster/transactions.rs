@@ -124,7 +124,11 @@ fn all_or_nothing(seed: u64) {
             for key in ["a", "c"] {
                 for at in 0..4 {
                     let value = world.value(at, KEYSPACE, key).await;
-                    assert_eq!(value.as_deref(), Some(expected), "{key} at {at}");
+                    assert_eq!(
+                        value.as_deref(),
+                        Some(expected),
+                        "outdated read: {key} at {at}"
+                    );
                 }
             }
         }
@@ -342,7 +346,7 @@ fn check_total_balance<Meanwhile>(
                     assert_eq!(
                         total,
                         INITIAL_BALANCE * ACCOUNTS as u64,
-                        "snapshot {snapshots}"
+                        "partial transfer: snapshot {snapshots}"
                     );
                     snapshots += 1;
                 }
@@ -362,7 +366,8 @@ fn check_total_balance<Meanwhile>(
         await_settled(&world).await;
         assert_eq!(
             sum(&world, 0, "linearizable").await.unwrap(),
-            INITIAL_BALANCE * ACCOUNTS as u64
+            INITIAL_BALANCE * ACCOUNTS as u64,
+            "partial transfer"
         );
         // The watch delivers both events of each transfer exactly once, with the same revision.
         let until = Instant::now() + TIMEOUT;
@@ -384,7 +389,7 @@ fn check_total_balance<Meanwhile>(
         let observed = watcher.events.len() as u64;
         assert!(
             (done * 2..=(done + unknown) * 2).contains(&observed),
-            "{observed} events"
+            "partial transfer: {observed} events"
         );
         let mut observed: BTreeMap<u64, BTreeSet<Bytes>> = BTreeMap::new();
         for event in watcher.events {
@@ -436,19 +441,27 @@ fn an_isolated_gateway_leaves_no_locks() {
     transfer_with_rolling_isolation(76);
 }
 
-/// Runs seeds with a planted bug until one detects it.
-pub fn assert_bug_detected(bug: Bug, seeds: u64, run_seed: impl Fn(u64)) {
+/// Runs seeds with a planted bug until one fails with `symptom` in its message.
+pub fn assert_bug_detected(bug: Bug, symptom: &str, seeds: u64, run_seed: impl Fn(u64)) {
     let detecting_seed = (0..seeds).find(|seed| {
         plant_in_thread(bug.into());
-        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run_seed(*seed)));
+        let is_detected = quorate_seeds::fails_with(symptom, || run_seed(*seed));
         plant_in_thread(Bugs::default());
-        result.is_err()
+        is_detected
     });
     assert!(
         detecting_seed.is_some(),
-        "not detected in {seeds} seeds: {bug:?}"
+        "{bug:?} did not cause {symptom:?} in {seeds} seeds"
     );
     println!("seed {}", detecting_seed.unwrap_or_default());
+}
+
+#[test]
+#[should_panic(expected = "did not cause")]
+fn unrelated_panic_does_not_count_as_detection() {
+    assert_bug_detected(Bug::FinishBelow, "partial transfer", 1, |_| {
+        panic!("the setup timed out")
+    });
 }
 
 fn transfer_without_faults(seed: u64) {
@@ -460,22 +473,38 @@ fn transfer_without_faults(seed: u64) {
 #[test]
 #[ignore = "slow: searches many seeds"]
 fn detects_reads_that_ignore_locks() {
-    assert_bug_detected(Bug::IgnoreReserved, 30, transfer_without_faults);
-    assert_bug_detected(Bug::ReadReserved, 30, all_or_nothing);
+    assert_bug_detected(
+        Bug::IgnoreReserved,
+        "partial transfer",
+        30,
+        transfer_without_faults,
+    );
+    assert_bug_detected(Bug::ReadReserved, "outdated read", 30, all_or_nothing);
 }
 
 #[test]
 #[ignore = "slow: searches many seeds"]
 fn detects_revisions_below_a_committed_transaction() {
-    assert_bug_detected(Bug::FinishBelow, 30, transfer_without_faults);
+    assert_bug_detected(
+        Bug::FinishBelow,
+        "partial transfer",
+        30,
+        transfer_without_faults,
+    );
 }
 
 #[test]
 #[ignore = "slow: searches many seeds"]
 fn detects_abort_of_a_possibly_committed_transaction() {
-    assert_bug_detected(Bug::AbortUndecided, 30, transfer_with_rolling_isolation);
+    assert_bug_detected(
+        Bug::AbortUndecided,
+        "partial transfer",
+        30,
+        transfer_with_rolling_isolation,
+    );
     assert_bug_detected(
         Bug::ReleaseWithoutDecision,
+        "partial transfer",
         30,
         transfer_with_rolling_isolation,
     );

@@ -113,7 +113,7 @@ async fn race(world: &TestCluster, rounds: usize) {
             async move { succeeded(world.request(writer % 4, request).await) }
         });
         let winners = join_all(writers).await.into_iter().filter(|won| *won);
-        assert_eq!(winners.count(), 1, "round {round}");
+        assert_eq!(winners.count(), 1, "wrong number of winners: round {round}");
     }
     assert!(!has_duplicates(world).await);
 }
@@ -144,7 +144,12 @@ fn exactly_one_concurrent_writer_of_a_term_wins() {
 
 #[test]
 fn detects_uniqueness_check_ignoring_in_flight_writes() {
-    assert_bug_detected(Bug::IgnoreClaims, 3, race_over_buckets);
+    assert_bug_detected(
+        Bug::IgnoreClaims,
+        "wrong number of winners",
+        3,
+        race_over_buckets,
+    );
 }
 
 #[test]

@@ -270,5 +270,5 @@ fn detects_expiry_deleting_siblings() {
         planted: Bug::EndSiblings.into(),
         ..Settings::default()
     };
-    assert_bug_detected(20, &settings, leases_in_a_storm);
+    assert_bug_detected(20, &settings, &["not [\"free "], leases_in_a_storm);
 }

@@ -6,12 +6,21 @@ use crate::mixed::run::assert_bug_detected;
 use crate::mixed::storm::{Storm, storm};
 use crate::mixed::world::Settings;
 
+/// The ways in which the checks report a lost write.
+const LOST_WRITE: [&str; 3] = [
+    "was lost without being replaced",
+    "is in the context but not returned",
+    "without a cause",
+];
+
 fn assert_detected(seeds: u64, planted: Bugs, parameters: Storm) {
     let settings = Settings {
         planted,
         ..Settings::default()
     };
-    assert_bug_detected(seeds, &settings, |world| storm(world, parameters));
+    assert_bug_detected(seeds, &settings, &LOST_WRITE, |world| {
+        storm(world, parameters)
+    });
 }
 
 #[test]
@@ -45,5 +54,7 @@ fn detects_snapshot_without_the_clock() {
         planted,
         ..Settings::default()
     };
-    assert_bug_detected(1_000, &settings, |world| storm(world, Storm::ALL));
+    assert_bug_detected(1_000, &settings, &["committed states differ"], |world| {
+        storm(world, Storm::ALL)
+    });
 }

@@ -142,11 +142,21 @@ fn an_unreplicated_write_survives_retirement() {
 #[test]
 fn detects_retirement_before_the_last_repair() {
     let planted = Bug::CloseBeforeRepair.into();
-    assert_bug_detected(300, &eager_retirement(planted), write_while_isolated);
+    assert_bug_detected(
+        300,
+        &eager_retirement(planted),
+        &["is lost"],
+        write_while_isolated,
+    );
 }
 
 #[test]
 fn detects_retirement_before_repaired_writes_are_absorbed() {
     let planted = Bug::CloseUnabsorbed.into();
-    assert_bug_detected(300, &eager_retirement(planted), write_while_isolated);
+    assert_bug_detected(
+        300,
+        &eager_retirement(planted),
+        &["is lost"],
+        write_while_isolated,
+    );
 }

@@ -82,18 +82,20 @@ pub fn run_seeds<Test>(
     );
 }
 
-/// Runs seeds with a planted bug until one reports a violation. If `QUORATE_SHARE` is set, runs that many
-/// seeds to completion and prints how many detect the bug.
+/// Runs seeds with a planted bug until one reports a violation that contains one of `symptoms`. If
+/// `QUORATE_SHARE` is set, runs that many seeds to completion and prints how many detect the bug.
 pub fn assert_bug_detected<Test>(
     seeds: u64,
     settings: &Settings,
+    symptoms: &[&str],
     test: impl Fn(SharedCluster) -> Test,
 ) where
     Test: Future<Output = ()>,
 {
     let first_violation = |seed: u64| {
         let result = run(seed, settings.clone(), &test);
-        let found = result.violations.into_iter().next()?;
+        let is_symptom = |found: &String| symptoms.iter().any(|it| found.contains(it));
+        let found = result.violations.into_iter().find(is_symptom)?;
         println!("found with seed {seed}: {found}");
         Some(found)
     };
@@ -104,5 +106,8 @@ pub fn assert_bug_detected<Test>(
     let seeds = number_from("QUORATE_SEEDS").unwrap_or(seeds);
     let first = number_from("QUORATE_SEED").unwrap_or(0);
     let is_detected = (first..first + seeds).any(|seed| first_violation(seed).is_some());
-    assert!(is_detected, "not detected in {seeds} seeds: {settings:?}");
+    assert!(
+        is_detected,
+        "no {symptoms:?} in {seeds} seeds: {settings:?}"
+    );
 }

@@ -326,7 +326,7 @@ fn each_write_is_reported_once_as_tentative_and_then_resolved() {
 }
 
 fn assert_detected(settings: &Settings) {
-    assert_bug_detected(400, settings, |world| {
+    assert_bug_detected(400, settings, &[" missed "], |world| {
         watched_storm(world, Storm::BUSY, None)
     });
 }
@@ -338,9 +338,12 @@ fn detects_tentative_event_after_commit() {
         planted,
         ..Settings::default()
     };
-    assert_bug_detected(400, &settings, |world| {
-        watched_storm(world, Storm::BUSY, Some(Counts::default()))
-    });
+    assert_bug_detected(
+        400,
+        &settings,
+        &["tentative after it was committed"],
+        |world| watched_storm(world, Storm::BUSY, Some(Counts::default())),
+    );
 }
 
 #[test]
