@@ -5,7 +5,7 @@
 //! replica stays until all current primaries serve.
 //!
 //! A primary that is added, or that replaces a dead one, compares with all live primaries, after each has learned
-//! of it. The dead node hands off its data when it returns.
+//! of it, unless it makes their number even. The dead node hands off its data when it returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -216,7 +216,11 @@ impl Inner {
             .others
             .iter()
             .filter(|node| !change.dead.contains(node));
-        if is_added && !live.all(|node| sources.compared.contains_key(node)) {
+        // A majority of an even number contains a majority of the others, so it overlaps all earlier ones. It also
+        // needs the new primary as soon as another one fails.
+        let grows_to_even =
+            change.is_growing && placement.holders.primaries.len().is_multiple_of(2);
+        if is_added && !grows_to_even && !live.all(|node| sources.compared.contains_key(node)) {
             return false;
         }
         let replicas_before =

@@ -225,6 +225,36 @@ fn every_mode_serves_its_writes_while_it_is_resized() {
 }
 
 #[test]
+fn range_that_has_just_grown_to_four_replicas_tolerates_a_failure() {
+    run_simulated(async {
+        let mut cluster = Cluster::bootstrap(4).await;
+        let (node, (mode, level)) = (cluster.any(), MODES[2]);
+        let request = v1::AlterKeyspaceRequest {
+            name: mode.to_owned(),
+            options: Some(v1::KeyspaceOptions {
+                replication: 4,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        node.gateway
+            .boxed()
+            .alter_keyspace(request, deadline())
+            .await
+            .unwrap();
+        let range = || node.raft.catalog().keyspace(mode).unwrap().ranges[0].clone();
+        let until = deadline();
+        while !range().moves.is_growing {
+            assert!(Instant::now() < until, "{:?}", range());
+            sleep(Duration::from_millis(1)).await;
+        }
+        cluster.stop(range().replicas[0].0 as usize - 1);
+        sleep(REBUILD_AFTER - DETECTION_TIME).await;
+        assert!(cluster.has(mode, "first", level).await);
+    });
+}
+
+#[test]
 fn dead_node_is_rebuilt_and_its_own_writes_return_with_it() {
     for (mode, splits) in [
         ("mixed", false),
