@@ -143,6 +143,7 @@ impl Election for ElectionService {
             .0
             .gateway
             .watches()
+            .limits()
             .open(address_of(request.extensions()));
         let opened = opened.map_err(to_etcd_status)?;
         let name = request.into_inner().name;

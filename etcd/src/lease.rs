@@ -71,7 +71,7 @@ impl EtcdStore {
     }
 
     fn generate_lease_id(&self) -> Result<i64, Status> {
-        let name = self.gateway.resolve_write_id(None)?;
+        let name = self.gateway.causality().resolve_write_id(None)?;
         Ok(LeaseId::drawn(&name.id).0.cast_signed())
     }
 

@@ -157,7 +157,7 @@ impl EtcdStore {
         let catalog = self.gateway.node().catalog();
         let (_, range) = find_keyspace(&catalog, &self.keyspace)?;
         let policy = Policy::until(prefer, deadline);
-        let mut search = self.gateway.search(range, policy);
+        let mut search = self.gateway.router().search(range, policy);
         while let Some(node) = search.next().await {
             if self.gateway.is_stopping() {
                 return Err(errors::stopped());
@@ -214,7 +214,7 @@ impl EtcdStore {
         {
             Ok(answer) => {
                 let reply = replica::reply_from_wire(answer)?;
-                self.gateway.record_served_by(range, node);
+                self.gateway.router().record_served_by(range, node);
                 Ok(reply)
             }
             Err(CallError::NotSent(_)) => Err(Unserved::Elsewhere { hint: None }),

@@ -65,9 +65,14 @@ pub(super) struct Sources {
 pub(super) async fn serve_metrics(State(sources): State<Sources>, request: Request) -> Response {
     let gateway = &sources.store.gateway;
     let mut principal = Principal::from_connection(request.extensions().get(), request.headers());
-    let audit = gateway.audit_call(&mut principal, "GET /metrics");
+    let audit = gateway
+        .authorizer()
+        .audit_call(&mut principal, "GET /metrics");
     principal.record_permission(Requirement::User);
-    if let Err(error) = gateway.authorize_one(&principal, &Requirement::User) {
+    if let Err(error) = gateway
+        .authorizer()
+        .authorize_one(&principal, &Requirement::User)
+    {
         audit.finish(error.code());
         return (StatusCode::UNAUTHORIZED, format!("{error}\n")).into_response();
     }
@@ -97,7 +102,8 @@ async fn range_metrics(store: &EtcdStore) -> String {
     let range = find_keyspace(&node.catalog(), &store.keyspace)
         .ok()
         .map(|(_, range)| range.id);
-    let has_leader = range.is_some_and(|range| store.gateway.linearizable_problem(range).is_none());
+    let has_leader =
+        range.is_some_and(|range| store.gateway.admin().linearizable_problem(range).is_none());
     let report = node.local_report(false, &store.keyspace).await;
     let bytes = report.node.map_or(0, |node| node.engine_bytes);
     let local = report

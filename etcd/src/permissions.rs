@@ -82,6 +82,7 @@ impl EtcdStore {
         self.authorize_message(&principal, request.get_ref())?;
         let author = self
             .gateway
+            .authorizer()
             .with_user(&principal, User::author)
             .unwrap_or_default();
         Ok(EtcdStore {
@@ -99,6 +100,7 @@ impl EtcdStore {
     ) -> Result<(), Status> {
         let message = InKeyspace(&self.keyspace, message);
         self.gateway
+            .authorizer()
             .authorize(principal, &message)
             .map_err(to_etcd_status)
     }
@@ -111,8 +113,11 @@ impl EtcdStore {
         message: &T,
     ) -> PendingAudit {
         let call = rpc.path().trim_start_matches('/');
-        self.gateway
-            .audit_request(principal, call, &InKeyspace(&self.keyspace, message))
+        self.gateway.authorizer().audit_request(
+            principal,
+            call,
+            &InKeyspace(&self.keyspace, message),
+        )
     }
 
     /// Checks and audits a new watch. Its stream depends on the permission until the guard is dropped.
@@ -123,7 +128,10 @@ impl EtcdStore {
     ) -> Result<PermissionGuard, Status> {
         let audit = self.audit_message(principal, Rpc::EtcdWatchWatch, create);
         let message = InKeyspace(&self.keyspace, create);
-        let guard = self.gateway.authorize_scoped(principal, &message);
+        let guard = self
+            .gateway
+            .authorizer()
+            .authorize_scoped(principal, &message);
         audit.finish(
             guard
                 .as_ref()
@@ -141,7 +149,12 @@ impl EtcdStore {
         let principal = Principal::from_extensions(request.extensions());
         let id = request.get_ref().id;
         // No lease has ID 0, and looking it up would return all leases.
-        if id == 0 || self.gateway.may_use_any_lease(&principal, &self.keyspace) {
+        if id == 0
+            || self
+                .gateway
+                .authorizer()
+                .may_use_any_lease(&principal, &self.keyspace)
+        {
             return Ok(());
         }
         let Some(lease) = self.look_up_lease(id, true, deadline).await? else {
@@ -149,6 +162,7 @@ impl EtcdStore {
         };
         let permitted = self
             .gateway
+            .authorizer()
             .authorize_revoke(&principal, self.lease_access(&lease));
         permitted.map_err(to_etcd_status)
     }
@@ -170,23 +184,33 @@ impl EtcdStore {
         let Some(principal) = &self.principal else {
             return Ok(());
         };
-        if leased.is_empty() || self.gateway.may_use_any_lease(principal, &self.keyspace) {
+        if leased.is_empty()
+            || self
+                .gateway
+                .authorizer()
+                .may_use_any_lease(principal, &self.keyspace)
+        {
             return Ok(());
         }
         let mut checks = Vec::with_capacity(leased.len());
         for (id, keys) in leased {
             checks.push(async move {
                 let lease = self.look_up_lease(id, false, deadline).await?;
-                if lease.is_none_or(|lease| self.gateway.owns_lease(principal, Author(lease.owner)))
-                {
+                if lease.is_none_or(|lease| {
+                    self.gateway
+                        .authorizer()
+                        .owns_lease(principal, Author(lease.owner))
+                }) {
                     return Ok(());
                 }
                 let Some(lease) = self.look_up_lease(id, true, deadline).await? else {
                     return Ok(());
                 };
-                let permitted =
-                    self.gateway
-                        .authorize_attach(principal, self.lease_access(&lease), &keys);
+                let permitted = self.gateway.authorizer().authorize_attach(
+                    principal,
+                    self.lease_access(&lease),
+                    &keys,
+                );
                 permitted.map_err(to_etcd_status)
             });
         }
@@ -224,9 +248,13 @@ impl EtcdStore {
         permission: Permission,
     ) -> Result<(), Status> {
         let id = id.cast_unsigned();
-        let permitted =
-            self.gateway
-                .authorize_attached_keys(principal, &self.keyspace, id, keys, permission);
+        let permitted = self.gateway.authorizer().authorize_attached_keys(
+            principal,
+            &self.keyspace,
+            id,
+            keys,
+            permission,
+        );
         permitted.map_err(to_etcd_status)
     }
 }

@@ -110,7 +110,7 @@ async fn serve(
         .add_service(AuthServer::new(AuthService(store.clone())))
         .add_service(health);
     let auth = AuthMiddleware {
-        gateway: store.gateway.clone(),
+        authorizer: store.gateway.authorizer().clone(),
         etcd_keyspace: store.keyspace.clone(),
         to_status: to_etcd_status,
     };
@@ -147,7 +147,7 @@ fn is_probe(path: &str) -> bool {
 async fn report_health(gateway: Gateway, keyspace: String, reporter: HealthReporter) {
     let is_ready = |gateway: &Gateway| {
         let has_keyspace = find_keyspace(&gateway.node().catalog(), &keyspace).is_ok();
-        has_keyspace && gateway.ready().is_ok() && gateway.check_clock().is_ok()
+        has_keyspace && gateway.admin().ready().is_ok() && gateway.check_clock().is_ok()
     };
     let report = |ready| {
         let reporter = reporter.clone();

@@ -206,7 +206,7 @@ impl WatchSession {
             self.send_response(response).await;
             return Ok(());
         }
-        let opened = match self.store.gateway.watches().open(self.connection) {
+        let opened = match self.store.gateway.watches().limits().open(self.connection) {
             Ok(opened) => opened,
             Err(error) => {
                 let response = refuse(&format!("etcdserver: {error}"));

@@ -3,46 +3,15 @@
 use std::time::Duration;
 
 use quorate_proto::v1::{self, operation::Operation, pipeline_request::Request};
+use quorate_raft::RaftNode;
 use quorate_types::Timestamp;
 use quorate_types::causal::Lifetime;
 
-use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace_of;
 
 /// Writes with a TTL are refused while two halves of the clocks are further apart than this.
 const TTL_DISAGREEMENT_MAX: Duration = Duration::from_secs(5);
-
-impl Gateway {
-    /// The wall-clock time at which a stored entry expires, in microseconds since the epoch; 0: never.
-    pub fn wall_expiry(&self, entry: &v1::KeyValue) -> u64 {
-        if entry.expires_at == 0 {
-            return 0;
-        }
-        let expiry = self.node().expiry_clock().wall_expiry(Lifetime {
-            timestamp: Timestamp(entry.revision),
-            expiry: Some(Timestamp(entry.expires_at)),
-        });
-        expiry.map_or(0, |at| at.0)
-    }
-
-    /// Refuses a write with a TTL while no majority agrees on the time. The TTL would count from the earlier
-    /// clocks, and the value would be lost early if those are the wrong ones.
-    pub(crate) fn check_clock_for_ttl(&self, request: &Request) -> Result<(), GatewayError> {
-        let disagreement = self.node().clock_disagreement();
-        if disagreement <= TTL_DISAGREEMENT_MAX {
-            return Ok(());
-        }
-        let catalog = self.node().catalog();
-        let keyspace = keyspace_of(request).and_then(|name| catalog.keyspace(name));
-        let has_default = keyspace.is_some_and(|it| it.options.ttl_default.is_some());
-        if !writes_with_ttl(request, has_default) {
-            return Ok(());
-        }
-        let offset_ms = i64::try_from(disagreement.as_millis()).unwrap_or(i64::MAX);
-        Err(GatewayError::ClockOffset { offset_ms })
-    }
-}
 
 fn writes_with_ttl(request: &Request, has_default: bool) -> bool {
     let has_ttl = |ttl_ms: u64, lease: u64| ttl_ms > 0 || has_default && lease == 0;
@@ -60,4 +29,33 @@ fn writes_with_ttl(request: &Request, has_default: bool) -> bool {
         Request::Txn(txn) => any_has_ttl(&txn.then) || any_has_ttl(&txn.otherwise),
         _ => false,
     }
+}
+
+/// The wall-clock time at which a stored entry expires, in microseconds since the epoch; 0: never.
+pub(crate) fn wall_expiry(node: &RaftNode, entry: &v1::KeyValue) -> u64 {
+    if entry.expires_at == 0 {
+        return 0;
+    }
+    let expiry = node.expiry_clock().wall_expiry(Lifetime {
+        timestamp: Timestamp(entry.revision),
+        expiry: Some(Timestamp(entry.expires_at)),
+    });
+    expiry.map_or(0, |at| at.0)
+}
+
+/// Refuses a write with a TTL while no majority agrees on the time. The TTL would count from the earlier
+/// clocks, and the value would be lost early if those are the wrong ones.
+pub(crate) fn check_clock_for_ttl(node: &RaftNode, request: &Request) -> Result<(), GatewayError> {
+    let disagreement = node.clock_disagreement();
+    if disagreement <= TTL_DISAGREEMENT_MAX {
+        return Ok(());
+    }
+    let catalog = node.catalog();
+    let keyspace = keyspace_of(request).and_then(|name| catalog.keyspace(name));
+    let has_default = keyspace.is_some_and(|it| it.options.ttl_default.is_some());
+    if !writes_with_ttl(request, has_default) {
+        return Ok(());
+    }
+    let offset_ms = i64::try_from(disagreement.as_millis()).unwrap_or(i64::MAX);
+    Err(GatewayError::ClockOffset { offset_ms })
 }

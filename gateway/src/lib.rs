@@ -1,8 +1,8 @@
 //! A node's key-value services. They turn client requests into proposals and reads on the right ranges,
 //! on whichever node these live, and every response states which guarantee was met.
 //!
-//! Start at [`Gateway`]. A request enters in `server`, is authorized by `access`, admitted in
-//! `dispatch`, validated by `request`, and executed by its operation's file in `strong` or `eventual`.
+//! Start at [`Gateway`]. A request enters in `server`, and `gateway` authorizes and admits it. Its file in
+//! `operations` validates it, plans its level, and passes it to the `strong` or the `eventual` path.
 //! `routing` finds a replica for it, locally or on another node. That node's gateway receives it in
 //! `server::peer` and never forwards it again. `request::receipt` records the guarantee that was met.
 //!
@@ -16,30 +16,34 @@
 pub mod access;
 pub mod admin;
 mod background;
-mod boxed;
-mod dispatch;
+mod cache_scan;
+mod causality;
 mod eventual;
 mod expiry;
 mod gateway;
 pub mod keyring;
+mod lifecycle;
 pub mod metrics;
 pub mod monitoring;
+mod operations;
 mod planted_bugs;
 mod query;
+mod random;
 pub mod request;
 pub mod routing;
+mod scan;
 mod secrets;
 pub mod server;
-mod start;
 pub mod state;
 mod strong;
 pub mod watch;
 
 pub use admin::as_json::{advice_as_json, explain_as_json, geography_as_json, status_as_json};
 pub use admin::status::is_scaled_down;
-pub use boxed::Boxed;
-pub use dispatch::LARGE_RESPONSE_BYTES;
+pub use causality::Causality;
 pub use eventual::raft_adapter::start_eventual;
+pub use gateway::boxed::Boxed;
+pub use gateway::dispatch::LARGE_RESPONSE_BYTES;
 pub use gateway::{Gateway, GatewayOptions, WeakGateway};
 pub use metrics::{install_recorder, recorder};
 pub use metrics_exporter_prometheus::PrometheusHandle;
@@ -56,5 +60,7 @@ pub use server::secure::Listener;
 pub use state::audit_policy::{AuditPolicy, AuditSink};
 pub use state::jwt::{JwtKeys, JwtKeysError, JwtOptions};
 pub use state::watch::limits::{WATCHES_MAX, WATCHES_PER_CONNECTION_MAX};
+pub use strong::StrongPath;
 pub use strong::delete_prefix::STEP_KEYS_MAX;
+pub use strong::read_point::ReadPoints;
 pub use watch::WatchService;

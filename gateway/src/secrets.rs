@@ -4,25 +4,44 @@
 //! links carry ciphertext and need no key. A stored value is decrypted because of its form, not its mark, so
 //! marks can change without making a value unreadable.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use quorate_proto::v1::{
     self, expect, operation, pipeline_request::Request, pipeline_response::Response,
 };
+use quorate_raft::RaftNode;
 use quorate_types::boxed_future;
 use tonic::Code;
 
-use crate::gateway::Gateway;
-use crate::keyring::SealingKey;
+use crate::expiry::wall_expiry;
+use crate::keyring::{Keyring, SealingKey};
+use crate::random::random_bytes;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::{keyspace, keyspace_of};
-use crate::request::schema::Checker;
+use crate::request::schema::{Checker, Schemas};
 use crate::request::secret_cipher::is_sealed;
 use crate::request::secret_marks::{is_secret, marks};
 use crate::request::validate;
 
-impl Gateway {
-    /// Whether a request from a client must pass through [`Gateway::seal_request`].
+/// Encrypts the secrets of requests, and decrypts those of responses.
+pub(crate) struct Secrets {
+    node: RaftNode,
+    schemas: Arc<Schemas>,
+    keyring: Arc<Keyring>,
+}
+
+impl Secrets {
+    pub(crate) fn new(node: RaftNode, schemas: Arc<Schemas>, keyring: Arc<Keyring>) -> Secrets {
+        Secrets {
+            node,
+            schemas,
+            keyring,
+        }
+    }
+
+    /// Whether a request from a client must pass through [`Secrets::seal_request`].
     ///
     /// # Errors
     ///
@@ -40,7 +59,7 @@ impl Gateway {
                 "starts with the header of an encrypted secret; write the plain value",
             ));
         }
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let keyspace = keyspace(&catalog, keyspace_of(request).unwrap_or_default())?;
         Ok(marks(&keyspace.options).next().is_some())
     }
@@ -57,7 +76,7 @@ impl Gateway {
         request: &mut Request,
         context: Context,
     ) -> Result<Option<SealingKey>, GatewayError> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let keyspace = keyspace(&catalog, keyspace_of(request).unwrap_or_default())?;
         let options = &keyspace.options;
         let compares_secret = |key: &[u8], expect: &Option<v1::Expect>| {
@@ -93,13 +112,11 @@ impl Gateway {
                 checker.value("value", key, value)
             })
         };
-        self.schemas()
-            .check(options, context.deadline, check)
-            .await?;
-        let keyring = self.keyring();
+        self.schemas.check(options, context.deadline, check).await?;
+        let keyring = &self.keyring;
         let active = keyring.sealing_key(keyspace, context.deadline).await?;
         for (key, value) in secrets {
-            *value = keyring.seal(&active, key, value, self.random_bytes())?;
+            *value = keyring.seal(&active, key, value, random_bytes(&self.node))?;
         }
         Ok(Some(active))
     }
@@ -169,11 +186,9 @@ impl Gateway {
 
     fn open_entry(&self, entry: &mut v1::KeyValue, missing_code: Code) -> Result<(), GatewayError> {
         // Every entry that a client receives passes through here.
-        entry.expires_at = self.wall_expiry(entry);
+        entry.expires_at = wall_expiry(&self.node, entry);
         if is_sealed(&entry.value) {
-            entry.value = self
-                .keyring()
-                .open(&entry.key, &entry.value, missing_code)?;
+            entry.value = self.keyring.open(&entry.key, &entry.value, missing_code)?;
         }
         Ok(())
     }

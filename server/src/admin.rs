@@ -39,7 +39,9 @@ impl AdminService {
     /// Checks the caller's permissions for a request, before any work is done.
     fn permit<T: RequiresPermissions>(&self, request: &Request<T>) -> Result<(), GatewayError> {
         let principal = Principal::from_extensions(request.extensions());
-        self.gateway.authorize(&principal, request.get_ref())
+        self.gateway
+            .authorizer()
+            .authorize(&principal, request.get_ref())
     }
 }
 
@@ -220,7 +222,7 @@ impl Admin for AdminService {
         &self,
         _request: Request<v1::RingRequest>,
     ) -> Result<Response<v1::RingResponse>, Status> {
-        Ok(Response::new(self.gateway.ring()))
+        Ok(Response::new(self.gateway.admin().ring()))
     }
 
     async fn hand_over(
@@ -310,7 +312,10 @@ impl Admin for AdminService {
         request: Request<v1::SecretKeysRequest>,
     ) -> Result<Response<v1::SecretKeysResponse>, Status> {
         let principal = Principal::from_extensions(request.extensions());
-        let keys = self.gateway.secret_keys(&principal, deadline_of(&request)?);
+        let keys = self
+            .gateway
+            .admin()
+            .secret_keys(&principal, deadline_of(&request)?);
         Ok(Response::new(keys.await?))
     }
 
@@ -347,7 +352,7 @@ impl Admin for AdminService {
         self.gateway.boxed().learn_keyspace(name).await;
         // Check again, because the catalog may have been refreshed.
         self.permit(&request)?;
-        let mut response = self.gateway.explain(request.get_ref())?;
+        let mut response = self.gateway.admin().explain(request.get_ref())?;
         if let Some(key) = &request.get_ref().key {
             response.hot_key = self.gateway.boxed().explained_hot_key(key, &response).await;
         }
@@ -361,7 +366,10 @@ impl Admin for AdminService {
         request: Request<v1::RepairRequest>,
     ) -> Result<Response<Self::RepairStream>, Status> {
         self.permit(&request)?;
-        let ranges = self.gateway.ranges_to_repair(&request.get_ref().keyspace)?;
+        let ranges = self
+            .gateway
+            .admin()
+            .ranges_to_repair(&request.get_ref().keyspace)?;
         let gateway = self.gateway.clone();
         // If the client disconnects, the repair stops before the next range.
         let steps = futures::stream::unfold((gateway, ranges), |(gateway, mut ranges)| async {

@@ -63,7 +63,7 @@ pub(crate) fn native_services(gateway: &Gateway) -> Services {
 
 pub(crate) fn auth_layer(gateway: &Gateway) -> AuthMiddleware {
     AuthMiddleware {
-        gateway: gateway.clone(),
+        authorizer: gateway.authorizer().clone(),
         etcd_keyspace: "".into(),
         to_status: Status::from,
     }
@@ -71,7 +71,7 @@ pub(crate) fn auth_layer(gateway: &Gateway) -> AuthMiddleware {
 
 /// Keeps the health service up to date, until the node stops.
 async fn report_health(gateway: Gateway, reporter: HealthReporter) {
-    let is_ready = |gateway: &Gateway| gateway.ready().is_ok();
+    let is_ready = |gateway: &Gateway| gateway.admin().ready().is_ok();
     let tell = |ready| {
         let reporter = reporter.clone();
         async move { set_health(&reporter, ready).await }.boxed()

@@ -195,7 +195,7 @@ async fn authorize_page(
     };
     let mut principal = Principal::from_connection(Some(&caller), request.headers());
     let call = format!("{} {path}", request.method());
-    let audit = auth.gateway.audit_call(&mut principal, &call);
+    let audit = auth.gateway.authorizer().audit_call(&mut principal, &call);
     principal.record_permission(need.clone());
     let response = match auth.refusal(&request, &caller, &principal, &need) {
         Some((code, reason)) if api::is_api_path(path) => api::refusal(code, &reason),
@@ -221,7 +221,9 @@ impl PageAuth {
     ) -> Option<(StatusCode, String)> {
         let catalog = self.gateway.node().catalog();
         let is_auth_enabled = catalog.access().is_enabled();
-        if is_auth_enabled && let Err(error) = self.gateway.authorize_one(principal, need) {
+        if is_auth_enabled
+            && let Err(error) = self.gateway.authorizer().authorize_one(principal, need)
+        {
             let code = match error.code() {
                 Code::Unauthenticated => StatusCode::UNAUTHORIZED,
                 _ => StatusCode::FORBIDDEN,
@@ -281,9 +283,9 @@ async fn show_readiness(
         uri.query()
             .is_some_and(|query| query.split('&').any(|parameter| parameter == check))
     };
-    let mut ready = shared.gateway.ready();
+    let mut ready = shared.gateway.admin().ready();
     if has_check("linearizable") {
-        ready = ready.and_then(|()| shared.gateway.check_linearizable());
+        ready = ready.and_then(|()| shared.gateway.admin().check_linearizable());
     }
     if ready.is_ok() && has_check("caught-up") {
         // The manifests of earlier releases probe without `once`.

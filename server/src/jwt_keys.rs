@@ -65,7 +65,9 @@ fn reload(gateway: &Gateway, source: &JwtSource, last: Option<&FileState>) -> Fi
     if last != Some(&state) {
         let file = source.file.display();
         if let Some(keys) = keys {
-            gateway.accept_jwts(source.options.clone(), keys);
+            gateway
+                .authorizer()
+                .accept_jwts(source.options.clone(), keys);
             tracing::info!(target: LOG_TARGET, %file, "loaded JWT keys");
         } else if let Err(problem) = &state {
             tracing::error!(target: LOG_TARGET, %file, "failed to reload JWT keys, keeping the previous ones: {problem}");

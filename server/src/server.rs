@@ -351,13 +351,13 @@ async fn serve(
 
     let load = node_load::start(options.dir.clone());
     node.raft.set_load(move || *load.borrow());
-    node.gateway.spawn_nodes_wanted_metric();
+    node.gateway.admin().spawn_nodes_wanted_metric();
     tokio::spawn(crate::leader_changes::count(node.gateway.downgrade()));
     metrics::gauge!("quorate_engine_memory_max_bytes").set(options.engine_memory_max_bytes as f64);
     let peers = PeerService::new(transport, node.raft.peer_handler(), peers_stopped);
     let peers = Services::default().add_service(peers.into_server());
     let handler = peers.with_fallback(crate::grpc_handler(&node.gateway)?);
-    let handler = audit_peer_refusals(&node.gateway, handler);
+    let handler = audit_peer_refusals(node.gateway.authorizer(), handler);
     let mut serving = tokio::spawn(quorate_gateway::serve_grpc(
         handler,
         listeners.grpc,
@@ -585,7 +585,9 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
         let dir = options.dir.join(AUDIT_DIR);
         let log = AuditLog::open(&dir, AuditLimits::default());
         let log = log.map_err(|source| ServerError::Dir { dir, source })?;
-        gateway.enable_audit(options.audit.clone(), Arc::new(log));
+        gateway
+            .authorizer()
+            .enable_audit(options.audit.clone(), Arc::new(log));
     }
     Ok(Node {
         raft,

@@ -15,7 +15,7 @@ pub fn start_gateway(node: RaftNode, eventual: EventualNode, options: GatewayOpt
         etcd: etcd_for_peer,
         backup: |gateway, range, call| Box::pin(backup_locally(gateway, range, call)),
     };
-    let gateway = Gateway::new(node, eventual, options, handlers);
+    let gateway = Gateway::new(node, eventual, options, |gateway| handlers.bind(gateway));
     tokio::spawn(links::run(gateway.downgrade()));
     gateway
 }

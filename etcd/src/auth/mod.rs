@@ -81,11 +81,12 @@ impl AuthCall<'_> {
         is_own: impl FnOnce(&CatalogUser) -> bool,
     ) -> Result<(), Status> {
         let gateway = &self.store.gateway;
-        let name = gateway.user_name(&self.principal);
+        let name = gateway.authorizer().user_name(&self.principal);
         if name.is_some_and(|name| user(self.access(), &name).is_ok_and(is_own)) {
             return Ok(());
         }
         gateway
+            .authorizer()
             .authorize_one(&self.principal, &ADMIN)
             .map_err(to_etcd_status)
     }

@@ -89,11 +89,12 @@ impl JsonGateway {
     /// Handles every request that no gRPC route matches.
     pub(super) async fn serve(self, request: Request<Body>) -> Response {
         let gateway = &self.store.gateway;
-        if let Some(reason) = origin::api_rejection_reason(gateway, &request) {
+        if let Some(reason) = origin::api_rejection_reason(gateway.node(), &request) {
             let mut principal =
                 Principal::from_connection(request.extensions().get(), request.headers());
             let call = format!("{} {}", request.method(), request.uri().path());
             gateway
+                .authorizer()
                 .audit_call(&mut principal, &call)
                 .finish(Code::PermissionDenied);
             return error_response(&Status::permission_denied(format!("etcdserver: {reason}")));

@@ -278,7 +278,11 @@ impl EtcdStore {
         }
         let (header, leases) = self.leases(EtcdLeaseLook::default(), steps.next()).await?;
         let catalog = self.gateway.node().catalog();
-        let is_admin = self.gateway.authorize_one(&principal, &ADMIN).is_ok();
+        let is_admin = self
+            .gateway
+            .authorizer()
+            .authorize_one(&principal, &ADMIN)
+            .is_ok();
         let access = SavedAccess::new(
             &catalog,
             &self.keyspace,

@@ -14,7 +14,7 @@ use tonic::Code;
 use tracing_mutex::parkinglot::Mutex;
 
 use super::{Principal, RequiresPermissions};
-use crate::gateway::Gateway;
+use crate::access::Authorizer;
 use crate::metrics::code_name;
 use crate::request::errors::GatewayError;
 use crate::state::audit_policy::{Audit, AuditPolicy, AuditSink};
@@ -48,7 +48,7 @@ pub struct PendingAudit(Option<Box<AuditedCall>>);
 
 #[derive(Debug)]
 struct AuditedCall {
-    gateway: Gateway,
+    authorizer: Arc<Authorizer>,
     principal: Principal,
     code: Code,
 }
@@ -87,24 +87,24 @@ impl Drop for AuditedCall {
         let mut details = details.lock();
         if !std::mem::replace(&mut details.is_logged, true) {
             let code = details.refusal.unwrap_or(self.code);
-            self.gateway
+            self.authorizer
                 .write_audit_line(&self.principal, &details, code);
         }
     }
 }
 
-impl Gateway {
+impl Authorizer {
     /// Enables the audit log. Only the first call on a gateway has an effect.
     pub fn enable_audit(&self, policy: AuditPolicy, sink: Arc<dyn AuditSink>) {
-        let _ = self.audit_cell().set(Audit { policy, sink });
+        let _ = self.audit.set(Audit { policy, sink });
     }
 
     pub(super) fn audit(&self) -> Option<&Audit> {
-        self.audit_cell().get()
+        self.audit.get()
     }
 
     /// Starts auditing a call. Its line lists the permissions that are checked for `principal` from now on.
-    pub fn audit_call(&self, principal: &mut Principal, call: &str) -> PendingAudit {
+    pub fn audit_call(self: &Arc<Self>, principal: &mut Principal, call: &str) -> PendingAudit {
         if self.audit().is_none() {
             return PendingAudit(None);
         }
@@ -119,7 +119,7 @@ impl Gateway {
             refusal: None,
         })));
         PendingAudit(Some(Box::new(AuditedCall {
-            gateway: self.clone(),
+            authorizer: self.clone(),
             principal: principal.clone(),
             code: Code::Cancelled,
         })))
@@ -127,7 +127,7 @@ impl Gateway {
 
     /// Starts auditing a request that has its own line, such as one message of a stream.
     pub fn audit_request(
-        &self,
+        self: &Arc<Self>,
         principal: &Principal,
         call: &str,
         request: &impl RequiresPermissions,
@@ -172,7 +172,7 @@ impl Gateway {
             .take(LOGGED_PERMISSIONS_MAX)
             .map(format_permission);
         let line = json!({
-            "at": self.node().wall_clock().to_rfc3339(),
+            "at": self.node.wall_clock().to_rfc3339(),
             "user": details.user,
             "by": principal.auth_method(),
             "from": principal.address.map(|from| from.to_string()),
@@ -188,7 +188,7 @@ impl Gateway {
 }
 
 /// Returns the gRPC status code of a result.
-pub(super) fn code_of<T>(result: &Result<T, GatewayError>) -> Code {
+pub(crate) fn code_of<T>(result: &Result<T, GatewayError>) -> Code {
     result
         .as_ref()
         .map_or_else(GatewayError::code, |_| Code::Ok)

@@ -5,25 +5,17 @@
 //! A lease belongs to the user who granted it. That user can always revoke it, and other users cannot attach
 //! keys to it that its owner may not write.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
-use quorate_cluster::access::Permission::{self, Read, Write};
+use quorate_cluster::access::Permission::{self, Write};
 use quorate_cluster::access::keys::Keys;
 use quorate_cluster::access::view::{AccessError, Requirement, User};
 use quorate_cluster::catalog::KeyspaceView;
-use quorate_proto::v1::{self, operation, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::limits::LEASE_KEYS_MAX;
-use quorate_types::{Author, LeaseId, Reason, RequestHandle, boxed_future};
+use quorate_types::{Author, LeaseId, RequestHandle};
 
 use super::Principal;
-use crate::dispatch::request_bytes;
-use crate::gateway::Gateway;
-use crate::request::context::Context;
+use crate::access::Authorizer;
 use crate::request::errors::GatewayError;
-use crate::request::key::keyspace_of;
-use crate::request::response::{BoxedResult, payload_bytes};
 
 /// Maximum number of leases of one request that are looked up at a time.
 pub const LEASE_LOOKUPS_MAX: usize = 8;
@@ -41,133 +33,7 @@ pub struct LeaseAccess<'a> {
     pub attached: &'a [Bytes],
 }
 
-impl Gateway {
-    /// Checks the caller's permissions and limits, and serves its request.
-    pub(super) async fn serve_with_limits(
-        &self,
-        principal: &Principal,
-        request: &mut Request,
-        context: Context,
-    ) -> BoxedResult {
-        self.authorize(principal, request)?;
-        let admit = |user: &User| {
-            let in_flight = match operation_count(request) {
-                Some(operations) => self.accounts().admit(user, operations)?,
-                None => None,
-            };
-            Ok::<_, GatewayError>((user.author(), in_flight))
-        };
-        let (author, mut in_flight) = self
-            .with_user(principal, admit)
-            .transpose()?
-            .unwrap_or_default();
-        if let Some(in_flight) = &mut in_flight {
-            in_flight.add_request_bytes(request_bytes(request));
-        }
-        if let Some(name) = self.unknown_keyspace(request) {
-            self.learn_keyspace_until(name, context.deadline).await;
-            // Check again, against the catalog that will serve the request.
-            self.authorize(principal, request)?;
-        }
-        match request {
-            Request::LeaseRevoke(revoke) => {
-                let authorization =
-                    self.authorize_lease_revoke(principal, &revoke.keyspace, revoke.id, context);
-                authorization.await?;
-            }
-            Request::Outcome(outcome) => self.authorize_outcome(principal, &outcome.handle)?,
-            _ => {}
-        }
-        let leased = leased_keys(request);
-        if !leased.is_empty()
-            && let Some(keyspace) = keyspace_of(request)
-            && !self.may_use_any_lease(principal, keyspace)
-        {
-            self.authorize_leased_keys(principal, keyspace, leased, context)
-                .await?;
-        }
-        let keyspace = match request {
-            Request::LeaseShow(show) => Some(show.keyspace.clone()),
-            _ => None,
-        };
-        let response = self
-            .dispatch(request, Context { author, ..context })
-            .await?;
-        if let Some(in_flight) = in_flight {
-            in_flight.meter.charge(payload_bytes(&response));
-        }
-        if let (Some(keyspace), Response::LeaseShow(lease)) = (keyspace, &*response) {
-            self.authorize_attached_keys(principal, &keyspace, lease.id, &lease.keys, Read)?;
-        }
-        Ok(response)
-    }
-
-    #[boxed_future]
-    async fn authorize_lease_revoke(
-        &self,
-        principal: &Principal,
-        keyspace: &str,
-        id: u64,
-        context: Context,
-    ) -> Result<(), GatewayError> {
-        if self.may_use_any_lease(principal, keyspace) {
-            return Ok(());
-        }
-        let shown = self.look_up_lease(keyspace, id, true, context).await?;
-        self.authorize_revoke(principal, lease_access(keyspace, &shown))
-    }
-
-    /// Checks that the caller may attach keys to leases.
-    #[boxed_future]
-    async fn authorize_leased_keys(
-        &self,
-        principal: &Principal,
-        keyspace: &str,
-        leased: BTreeMap<u64, Vec<Bytes>>,
-        context: Context,
-    ) -> Result<(), GatewayError> {
-        let mut checks = Vec::with_capacity(leased.len());
-        for (id, keys) in leased {
-            checks.push(async move {
-                let shown = match self.look_up_lease(keyspace, id, false, context).await {
-                    Ok(shown) if self.owns_lease(principal, Author(shown.owner)) => return Ok(()),
-                    Ok(_) => self.look_up_lease(keyspace, id, true, context).await,
-                    Err(error) => Err(error),
-                };
-                match shown {
-                    Ok(shown) => {
-                        self.authorize_attach(principal, lease_access(keyspace, &shown), &keys)
-                    }
-                    // The write reports this itself, unless it is a retry of one that was applied.
-                    Err(error) if error.reason() == Some(Reason::LeaseNotFound) => Ok(()),
-                    Err(error) => Err(error),
-                }
-            });
-        }
-        let checks = stream::iter(checks).buffer_unordered(LEASE_LOOKUPS_MAX);
-        checks.try_collect::<()>().await
-    }
-
-    #[boxed_future]
-    async fn look_up_lease(
-        &self,
-        keyspace: &str,
-        id: u64,
-        keys: bool,
-        context: Context,
-    ) -> Result<v1::LeaseShowResponse, GatewayError> {
-        let show = v1::LeaseShowRequest {
-            keyspace: keyspace.to_owned(),
-            id,
-            keys,
-            ..v1::LeaseShowRequest::default()
-        };
-        match self.serve(Request::LeaseShow(show), context).await? {
-            Response::LeaseShow(lease) => Ok(lease),
-            _ => Err(GatewayError::internal("unexpected response type")),
-        }
-    }
-
+impl Authorizer {
     /// Whether the caller may revoke, and attach keys to, every lease of a keyspace.
     pub fn may_use_any_lease(&self, principal: &Principal, keyspace: &str) -> bool {
         self.is_allowed_on_keyspace(principal, keyspace, Write)
@@ -207,7 +73,7 @@ impl Gateway {
         keys: &[Bytes],
     ) -> Result<(), GatewayError> {
         self.authorize_revoke(principal, lease)?;
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let access = catalog.access();
         let Some(owner) = access
             .author_name(lease.owner)
@@ -288,12 +154,16 @@ impl Gateway {
 
     /// Asking for an outcome stops a write that has not arrived yet from applying, so it needs write
     /// permission.
-    fn authorize_outcome(&self, principal: &Principal, handle: &str) -> Result<(), GatewayError> {
+    pub(crate) fn authorize_outcome(
+        &self,
+        principal: &Principal,
+        handle: &str,
+    ) -> Result<(), GatewayError> {
         // An invalid handle or an unknown range is rejected later.
         let Ok(handle) = handle.parse::<RequestHandle>() else {
             return Ok(());
         };
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let current = catalog.range(handle.range).map(|(keyspace, _)| keyspace);
         let mut keyspaces = catalog.keyspaces().iter();
         let has_successors =
@@ -305,49 +175,5 @@ impl Gateway {
             ),
             None => Ok(()),
         }
-    }
-}
-
-fn lease_access<'a>(keyspace: &'a str, shown: &'a v1::LeaseShowResponse) -> LeaseAccess<'a> {
-    LeaseAccess {
-        keyspace,
-        id: shown.id,
-        owner: Author(shown.owner),
-        attached: &shown.keys,
-    }
-}
-
-/// Returns the keys that a request attaches to leases, by lease ID. Validation rejects invalid IDs later.
-fn leased_keys(request: &Request) -> BTreeMap<u64, Vec<Bytes>> {
-    let mut leased: BTreeMap<u64, Vec<Bytes>> = BTreeMap::new();
-    let mut add = |lease: u64, key: &Bytes| {
-        if (1..=LeaseId::MAX.0).contains(&lease) {
-            leased.entry(lease).or_default().push(key.clone());
-        }
-    };
-    let mut lists: [&[v1::Operation]; 2] = [&[], &[]];
-    match request {
-        Request::Put(put) => add(put.lease, &put.key),
-        Request::CompareAndSet(set) => add(set.lease, &set.key),
-        Request::Batch(batch) => lists[0] = &batch.operations,
-        Request::Txn(txn) => lists = [&txn.then[..], &txn.otherwise[..]],
-        _ => {}
-    }
-    for listed in lists.into_iter().flatten() {
-        if let Some(operation::Operation::Put(put)) = &listed.operation {
-            add(put.lease, &put.key);
-        }
-    }
-    leased
-}
-
-/// Returns how many operations a request counts as toward the user's limits. `None` means exempt: refusing a
-/// keep-alive would let the lease expire, which causes more work than it saves.
-fn operation_count(request: &Request) -> Option<usize> {
-    match request {
-        Request::LeaseKeepAlive(_) => None,
-        Request::Batch(batch) => Some(batch.operations.len()),
-        Request::Txn(txn) => Some(txn.then.len().max(txn.otherwise.len())),
-        _ => Some(1),
     }
 }

@@ -1,7 +1,7 @@
 //! The auth middleware of a port. Every call passes through it before reaching its service.
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use super::metered::{read_small_body, serve_unauthenticated, serve_user};
 use super::rules::{Rule, is_long_running, is_metered, rule, standard_service_rule};
 use super::stream_permissions::StreamPermissions;
 use super::{Principal, origin};
-use crate::gateway::{Gateway, WeakGateway};
+use crate::access::Authorizer;
 use crate::request::errors::GatewayError;
 use crate::request::handler::{Handler, ResponseFuture};
 use crate::request::list_limit;
@@ -36,8 +36,8 @@ pub(crate) const PEER_SERVICE: &str = "/quorate.internal.v1.Peer/";
 /// The auth middleware for the services of one port. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct AuthMiddleware {
-    /// The gateway that checks permissions.
-    pub gateway: Gateway,
+    /// Checks the permissions.
+    pub authorizer: Arc<Authorizer>,
     /// The keyspace that etcd clients use on this port. Empty if this is not the etcd port.
     pub etcd_keyspace: Arc<str>,
     /// Converts a refusal to a gRPC status.
@@ -72,7 +72,7 @@ impl AuthMiddleware {
                 .keep_until_stream_ends();
         }
         principal.record_permission(need.clone().into_owned());
-        self.gateway.authorize_one(principal, &need)
+        self.authorizer.authorize_one(principal, &need)
     }
 
     /// Passes an authorized call to its service, enforcing the caller's limits.
@@ -84,7 +84,7 @@ impl AuthMiddleware {
         next: &Handler,
     ) -> Result<ResponseFuture, GatewayError> {
         call.extensions_mut().insert(principal.clone());
-        let accounts = self.gateway.accounts();
+        let accounts = &self.authorizer.accounts;
         if rule == Rule::Open {
             let admitted = principal
                 .address
@@ -97,7 +97,7 @@ impl AuthMiddleware {
             }));
         }
         let admitted = rpc.filter(|rpc| is_metered(*rpc)).and_then(|_| {
-            self.gateway
+            self.authorizer
                 .with_user(principal, |user| accounts.admit(user, 1))
         });
         let Some(in_flight) = admitted.transpose()?.flatten() else {
@@ -123,14 +123,14 @@ impl AuthMiddleware {
     ) -> Result<Option<Body>, Status> {
         if Rpc::of_path(path).map(rule) != Some(Rule::Open) {
             return Ok(self
-                .gateway
+                .authorizer
                 .authorize_one(principal, &Requirement::User)
                 .is_ok()
                 .then_some(body));
         }
         let in_flight = principal
             .address
-            .map(|from| self.gateway.accounts().admit_unauthenticated(from.ip()));
+            .map(|from| self.authorizer.accounts.admit_unauthenticated(from.ip()));
         let _in_flight = in_flight.transpose().map_err(self.to_status)?;
         read_small_body(body)
             .await
@@ -157,9 +157,9 @@ fn start_call(auth: &AuthMiddleware, call: Request, next: &Handler) -> ResponseF
     let mut principal =
         Principal::from_connection(call.extensions().get::<Caller>(), call.headers());
     let audit = auth
-        .gateway
+        .authorizer
         .audit_call(&mut principal, path.trim_start_matches('/'));
-    let response = match origin::api_rejection_reason(&auth.gateway, &call) {
+    let response = match origin::api_rejection_reason(&auth.authorizer.node, &call) {
         Some(reason) => ready(Status::permission_denied(reason).into_http()).boxed(),
         None => {
             let call = match rpc {
@@ -189,15 +189,15 @@ fn code_in_headers(response: &Response) -> Code {
 
 /// Audits the calls that the peer service refuses because the caller is not a node. That service is not
 /// behind the auth middleware.
-pub fn audit_peer_refusals(gateway: &Gateway, services: Handler) -> Handler {
-    if gateway.audit().is_none() {
+pub fn audit_peer_refusals(authorizer: &Arc<Authorizer>, services: Handler) -> Handler {
+    if authorizer.audit().is_none() {
         return services;
     }
-    let gateway = gateway.clone();
-    Handler::new(move |call| Box::pin(audit_peer_call(gateway.clone(), call, services.clone())))
+    let authorizer = authorizer.clone();
+    Handler::new(move |call| Box::pin(audit_peer_call(authorizer.clone(), call, services.clone())))
 }
 
-async fn audit_peer_call(gateway: Gateway, call: Request, next: Handler) -> Response {
+async fn audit_peer_call(authorizer: Arc<Authorizer>, call: Request, next: Handler) -> Response {
     let caller = call.extensions().get::<Caller>();
     let is_client = caller.is_some_and(|caller| caller.is_secure && !caller.is_node());
     let path = call.uri().path();
@@ -205,7 +205,7 @@ async fn audit_peer_call(gateway: Gateway, call: Request, next: Handler) -> Resp
         return next.run(call).await;
     }
     let mut principal = Principal::from_connection(caller, call.headers());
-    let audit = gateway.audit_call(&mut principal, path.trim_start_matches('/'));
+    let audit = authorizer.audit_call(&mut principal, path.trim_start_matches('/'));
     let response = next.run(call).await;
     audit.finish(code_in_headers(&response));
     response
@@ -221,15 +221,19 @@ async fn run_long_running(
 ) -> Response {
     principal.stream_permissions = Some(StreamPermissions::default());
     // Subscribe before the first check, so that no catalog change is missed.
-    let catalogs = auth.gateway.node().watch_catalog();
+    let catalogs = auth.authorizer.node.watch_catalog();
     let admitted = auth.admit(&principal, rule);
     let response = match admitted.and_then(|()| auth.forward(&principal, (rpc, rule), call, &next))
     {
         Ok(response) => response,
         Err(error) => return auth.refuse(&principal, error),
     };
-    let mut permission_lost =
-        permission_lost(auth.gateway.downgrade(), principal.clone(), catalogs).boxed();
+    let mut permission_lost = permission_lost(
+        Arc::downgrade(&auth.authorizer),
+        principal.clone(),
+        catalogs,
+    )
+    .boxed();
     tokio::select! {
         biased;
         response = response => {
@@ -242,7 +246,7 @@ async fn run_long_running(
 
 /// Waits until the caller loses a permission that the call depends on.
 async fn permission_lost(
-    gateway: WeakGateway,
+    authorizer: Weak<Authorizer>,
     principal: Principal,
     mut catalogs: watch::Receiver<Arc<CatalogView>>,
 ) -> GatewayError {
@@ -253,12 +257,12 @@ async fn permission_lost(
         } else {
             catalogs.changed().await
         };
-        let Some(gateway) = gateway.upgrade().filter(|_| changed.is_ok()) else {
+        let Some(authorizer) = authorizer.upgrade().filter(|_| changed.is_ok()) else {
             // The node has stopped, which ends the stream anyway.
             return std::future::pending().await;
         };
-        if let Err(error) = gateway.reauthorize(&principal) {
-            gateway.audit_lost_permission(&principal, error.code());
+        if let Err(error) = authorizer.reauthorize(&principal) {
+            authorizer.audit_lost_permission(&principal, error.code());
             return error;
         }
     }

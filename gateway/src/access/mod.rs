@@ -3,15 +3,14 @@
 //! `rules` lists the permission that each call needs. `middleware` is the middleware in front of all
 //! services of a port: it identifies the caller, performs the checks that do not need the request body, and
 //! ends streams that lose a permission. Checks that depend on the request's keys are made by the service
-//! ([`Gateway::authorize`]): `required_permissions` defines them for each message, and `leases` adds those for a lease's
+//! ([`Authorizer::authorize`]): `required_permissions` defines them for each message, and `leases` adds those for a lease's
 //! keys. `service` is the API for users and roles, and `metered` enforces per-user limits. Password hashing,
 //! JWT verification and the usage counters are in `state`. `origin` refuses pages of other web sites.
 //!
 //! Each node decides from its own copy of the catalog. A forwarded request was already checked by the node
 //! that received it from the client.
 
-mod audit;
-mod entry;
+pub(crate) mod audit;
 mod leases;
 mod metered;
 pub mod middleware;
@@ -22,23 +21,26 @@ pub mod service;
 mod stream_permissions;
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use quorate_cluster::access::secret;
 use quorate_cluster::access::view::{AccessError, AccessView, Claim, Requirement, User};
+use quorate_raft::RaftNode;
 use quorate_tls::{Caller, Certificate};
 use tracing_mutex::parkinglot::Mutex;
 
-use crate::gateway::Gateway;
+use self::stream_permissions::StreamPermissions;
 use crate::request::errors::GatewayError;
+use crate::state::audit_policy::Audit;
+use crate::state::jwt::{self, JwtKeys, JwtOptions, JwtVerifier};
+use crate::state::limits::Accounts;
+use crate::state::passwords::Passwords;
 
 pub use self::audit::PendingAudit;
 pub use self::leases::{LEASE_LOOKUPS_MAX, LeaseAccess};
 pub use self::stream_permissions::PermissionGuard;
-use self::stream_permissions::StreamPermissions;
-use crate::state::jwt::{self, JwtKeys, JwtOptions};
 
 /// The prefix of a token in the `authorization` header.
 const BEARER: &str = "bearer ";
@@ -67,7 +69,7 @@ pub struct Principal {
     /// The caller's address, if it is remote.
     address: Option<SocketAddr>,
     /// The call's W3C Trace Context header, for the log of slow requests.
-    traceparent: Option<Arc<HeaderValue>>,
+    pub(crate) traceparent: Option<Arc<HeaderValue>>,
     /// Details for the audit log. `None` if the call has no audit line of its own.
     audit_details: Option<Arc<Mutex<audit::AuditDetails>>>,
 }
@@ -239,11 +241,43 @@ impl Principal {
     }
 }
 
-impl Gateway {
+/// Identifies callers, checks their permissions, and writes the audit log.
+pub struct Authorizer {
+    node: RaftNode,
+    passwords: Passwords,
+    /// Each user's resource usage on this node.
+    accounts: Accounts,
+    jwts: JwtVerifier,
+    /// The audit log, once one is set.
+    audit: OnceLock<Audit>,
+}
+
+impl std::fmt::Debug for Authorizer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Authorizer").finish_non_exhaustive()
+    }
+}
+
+impl Authorizer {
+    pub(crate) fn new(node: RaftNode) -> Authorizer {
+        Authorizer {
+            node,
+            passwords: Passwords::default(),
+            accounts: Accounts::default(),
+            jwts: JwtVerifier::default(),
+            audit: OnceLock::default(),
+        }
+    }
+
+    /// Each user's resource usage on this node.
+    pub(crate) fn accounts(&self) -> &Accounts {
+        &self.accounts
+    }
+
     /// From now on, accepts only JWTs signed with these keys. Streams authenticated with other JWTs end
     /// within a second.
     pub fn accept_jwts(&self, options: JwtOptions, keys: JwtKeys) {
-        self.jwts().set_keys(options, keys);
+        self.jwts.set_keys(options, keys);
     }
 
     /// Checks the permissions that a message needs. If the call is a stream, revoking one of them ends it.
@@ -297,7 +331,7 @@ impl Gateway {
             &dyn Fn(&Requirement<'_>) -> Result<(), AccessError>,
         ) -> Result<(), AccessError>,
     ) -> Result<(), GatewayError> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let access = catalog.access();
         if matches!(principal.credential, Credential::Process) {
             return Ok(());
@@ -328,14 +362,14 @@ impl Gateway {
         access: &'a AccessView,
         principal: &Principal,
     ) -> Result<&'a User, AccessError> {
-        let now = self.node().wall_clock();
+        let now = self.node.wall_clock();
         let claim = match &principal.credential {
             Credential::Process | Credential::Anonymous => Claim::Anonymous,
             Credential::Delegated(name) => Claim::Verified(name),
             Credential::Certificate(certificate) => Claim::Verified(&certificate.name),
             Credential::Secret(text) if jwt::is_jwt(text) => {
                 return access
-                    .authenticate(Claim::Verified(&self.jwts().authenticate(text, now)?), now);
+                    .authenticate(Claim::Verified(&self.jwts.authenticate(text, now)?), now);
             }
             Credential::Secret(text) => Claim::Secret(text),
         };
@@ -350,7 +384,7 @@ impl Gateway {
         ) {
             return None;
         }
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         self.identify(catalog.access(), principal).ok().map(f)
     }
 
@@ -374,7 +408,7 @@ impl Gateway {
         keyspace: &str,
         prefix: &[u8],
     ) -> bool {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let access = catalog.access();
         if !access.is_enabled() || matches!(principal.credential, Credential::Process) {
             return true;

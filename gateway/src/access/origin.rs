@@ -11,9 +11,8 @@ use std::net::IpAddr;
 use axum::http::header::{CONTENT_TYPE, HOST, ORIGIN};
 use axum::http::{HeaderMap, Method, Request, Version};
 use quorate_cluster::catalog::CatalogView;
+use quorate_raft::RaftNode;
 use quorate_tls::Caller;
-
-use crate::gateway::Gateway;
 
 /// The header in which a browser reports how the requesting page relates to this origin. Browsers omit it
 /// without TLS, except on loopback.
@@ -40,7 +39,7 @@ pub fn console_rejection_reason(
 ///
 /// Browsers send `Origin` with every `POST`. Other clients do not, and may use any host name, such as that of
 /// a load balancer.
-pub fn api_rejection_reason<B>(gateway: &Gateway, request: &Request<B>) -> Option<String> {
+pub fn api_rejection_reason<B>(node: &RaftNode, request: &Request<B>) -> Option<String> {
     let headers = request.headers();
     let (origin, site) = (
         header(headers, ORIGIN.as_str()),
@@ -62,7 +61,7 @@ pub fn api_rejection_reason<B>(gateway: &Gateway, request: &Request<B>) -> Optio
     if is_cross_site(headers, host) && !is_grpc {
         return Some(CROSS_SITE_REASON.to_owned());
     }
-    let catalog = gateway.node().catalog();
+    let catalog = node.catalog();
     // Browsers use HTTP/2 only with TLS.
     let is_guarded = request.version() == Version::HTTP_2
         || request

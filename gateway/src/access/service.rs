@@ -1,6 +1,7 @@
 //! The `Access` service: users, roles, tokens and login. The changes themselves are implemented in the
 //! catalog (`quorate_cluster::access`).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,9 +21,11 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::Principal;
-use crate::gateway::Gateway;
+use crate::access::Authorizer;
+use crate::random::random_bytes;
 use crate::request::deadline;
 use crate::request::errors::GatewayError;
+use crate::request::receipt::admin_receipt;
 
 /// The default and maximum lifetime of an access token.
 const TOKEN_LIFETIME_DEFAULT: Duration = Duration::from_secs(90 * 24 * 3600);
@@ -36,12 +39,12 @@ const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 
 /// One node's implementation of the `Access` service.
 #[derive(Clone, Debug)]
-pub(crate) struct AccessService(pub(crate) Gateway);
+pub(crate) struct AccessService(pub(crate) Arc<Authorizer>);
 
 /// The permission needed to change users and roles.
 pub const ADMIN: Requirement<'static> = Requirement::Everything(Permission::Admin);
 
-impl Gateway {
+impl Authorizer {
     /// Returns the caller's user name, or `None` if the caller is not a known user.
     pub fn user_name(&self, principal: &Principal) -> Option<String> {
         self.with_user(principal, |user| user.name().to_owned())
@@ -59,9 +62,9 @@ impl Gateway {
         deadline: Instant,
         change: impl Fn(&Catalog) -> Result<Catalog, CatalogError> + Send + Sync,
     ) -> Result<(), UpdateError> {
-        let epoch = self.node().update_catalog(deadline, change).await?.epoch();
+        let epoch = self.node.update_catalog(deadline, change).await?.epoch();
         let until = deadline.min(Instant::now() + PROPAGATION_TIMEOUT);
-        self.node().await_catalog_everywhere(epoch, until).await;
+        self.node.await_catalog_everywhere(epoch, until).await;
         Ok(())
     }
 
@@ -76,7 +79,7 @@ impl Gateway {
         user: &str,
         password: String,
     ) -> Result<v1::LoginResponse, GatewayError> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let account = catalog.access().user(user);
         // Do not log an unknown name: it may be a password typed into the wrong field.
         principal.record_change(format!(
@@ -85,16 +88,13 @@ impl Gateway {
         ));
         let hash = account.map(|account| account.password().to_owned());
         let address = principal.address.map(|from| from.ip());
-        let is_valid = self
-            .passwords()
-            .verify(address, user, password, hash)
-            .await?;
+        let is_valid = self.passwords.verify(address, user, password, hash).await?;
         let Some(account) = account.filter(|_| is_valid) else {
             let error = AccessError::BadPassword.into();
             principal.record_refusal(&error);
             return Err(error);
         };
-        let expires_at = expiry_after(self.node().wall_clock(), SESSION_LIFETIME);
+        let expires_at = expiry_after(self.node.wall_clock(), SESSION_LIFETIME);
         let session = Session {
             user,
             generation: account.generation(),
@@ -107,9 +107,8 @@ impl Gateway {
     }
 
     async fn change_access(&self, deadline: Instant, change: &Change) -> Result<(), GatewayError> {
-        let key = self.random_bytes::<32>();
-        match self
-            .change_and_propagate(deadline, |base| {
+        let key = random_bytes::<32>(&self.node);
+        match self.change_and_propagate(deadline, |base| {
                 Ok(with_session_key(with_access(base, change)?, &key))
             })
             .await
@@ -150,12 +149,16 @@ impl Gateway {
             Asked::SetPassword(set) => {
                 let hash = match set.password {
                     none if none.is_empty() => String::new(),
-                    password => self.passwords().hash(password, self.random_bytes()).await?,
+                    password => {
+                        self.passwords
+                            .hash(password, random_bytes(&self.node))
+                            .await?
+                    }
                 };
                 Change::SetPassword {
                     user: set.user,
                     hash,
-                    session_key: Bytes::copy_from_slice(&self.random_bytes::<32>()),
+                    session_key: Bytes::copy_from_slice(&random_bytes::<32>(&self.node)),
                 }
             }
             Asked::GrantRole(UserRole { user, role }) => Change::GrantRole { user, role },
@@ -180,15 +183,6 @@ impl Gateway {
                 Change::RevokeToken { id, owner }
             }
         })
-    }
-
-    /// Returns random bytes from the node's source of randomness.
-    pub fn random_bytes<const COUNT: usize>(&self) -> [u8; COUNT] {
-        let mut bytes = [0; COUNT];
-        for part in bytes.chunks_mut(size_of::<u64>()) {
-            part.copy_from_slice(&self.node().random().to_be_bytes()[..part.len()]);
-        }
-        bytes
     }
 }
 
@@ -274,7 +268,7 @@ impl Access for AccessService {
         let principal = Principal::from_extensions(request.extensions());
         let name = self.0.user_name(&principal).unwrap_or_default();
         let is_admin = self.0.authorize_one(&principal, &ADMIN).is_ok();
-        let catalog = self.0.node().catalog();
+        let catalog = self.0.node.catalog();
         let none = CatalogAccess::default();
         let access = catalog.wire().access.as_ref().unwrap_or(&none);
         let users = access
@@ -295,7 +289,7 @@ impl Access for AccessService {
             enabled: access.enabled,
             user: name,
             roles: roles.collect(),
-            receipt: Some(self.0.admin_receipt(catalog.epoch())),
+            receipt: Some(admin_receipt(&self.0.node, catalog.epoch())),
             users,
         }))
     }
@@ -352,8 +346,8 @@ impl Access for AccessService {
             let problem = "a token is valid for at most 3660 days";
             return Err(GatewayError::field("valid_for_ms", problem).into());
         }
-        let now = self.0.node().wall_clock();
-        let new_token = NewToken::generate(|| self.0.node().random());
+        let now = self.0.node.wall_clock();
+        let new_token = NewToken::generate(|| self.0.node.random());
         let token = v1::AccessToken {
             id: new_token.id,
             label: requested.label,
@@ -364,7 +358,7 @@ impl Access for AccessService {
             token: token.clone(),
             hash: hash(&new_token.text),
             // The tokens that have expired by then are deleted.
-            now: self.0.node().expiry_clock().wall(),
+            now: self.0.node.expiry_clock().wall(),
         };
         self.0.change_access(deadline, &change).await?;
         Ok(Response::new(v1::CreateTokenResponse {

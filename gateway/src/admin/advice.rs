@@ -15,7 +15,7 @@ use super::capacity::{Capacity, Layout};
 use super::remedies::{Remedies, is_almost_full};
 use super::status::is_scaled_down;
 use crate::access::Principal;
-use crate::gateway::Gateway;
+use crate::admin::Admin;
 
 /// A node that lags by more committed entries than this is reported as not keeping up.
 const LAG_MAX_ENTRIES: u64 = 10_000;
@@ -167,19 +167,19 @@ pub struct Overview {
     pub advice: v1::AdviseResponse,
 }
 
-impl Gateway {
+impl Admin {
     /// Returns this node's view of all nodes, the availability of the keyspaces that the caller may read, and
     /// the resulting advice.
     pub(crate) async fn overview(&self, principal: &Principal) -> Overview {
         let status = self.status_for(principal).await;
         let is_visible = |keyspace: &str| {
             let need = Requirement::Any(keyspace.into(), Permission::Read);
-            self.authorize_one(principal, &need).is_ok()
+            self.authorizer.authorize_one(principal, &need).is_ok()
         };
         let availability = self.availability(is_visible);
         let capacity = self.capacity(&status);
-        let advice = Advice::new(&status, &availability, &self.node().catalog(), is_visible)
-            .to_wire(self.node_id(), &capacity);
+        let advice = Advice::new(&status, &availability, &self.node.catalog(), is_visible)
+            .to_wire(self.node.node_id(), &capacity);
         Overview {
             status,
             availability,
@@ -191,7 +191,7 @@ impl Gateway {
     pub(crate) fn capacity(&self, status: &StatusResponse) -> Capacity {
         let mut nodes = status.nodes.clone();
         nodes.retain(|node| !is_scaled_down(node));
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let cluster = Remedies {
             catalog: &catalog,
             nodes: &nodes,

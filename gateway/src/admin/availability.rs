@@ -11,7 +11,7 @@ use quorate_types::{Mode, NodeId, RangeId};
 use serde_json::{Value, json};
 
 use super::explain::{Health, LevelQuery, RangeState, all_levels};
-use crate::gateway::Gateway;
+use crate::admin::Admin;
 use crate::request::consistency::explicit_level;
 
 /// The availability of one level across all ranges whose keyspaces support it.
@@ -198,14 +198,14 @@ impl ClusterAvailability {
     }
 }
 
-impl Gateway {
+impl Admin {
     /// Whether every range can serve linearizable requests through this node, by the rules of `explain`.
     ///
     /// # Errors
     ///
     /// The first range that cannot, and the reason.
     pub fn check_linearizable(&self) -> Result<(), String> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let keyspaces = catalog.keyspaces().iter();
         let with_log = keyspaces.filter(|keyspace| keyspace.options.mode != Mode::Eventual);
         for range in with_log.flat_map(|keyspace| &keyspace.ranges) {
@@ -222,7 +222,7 @@ impl Gateway {
 
     /// Evaluates the availability of the catalog and of the keyspaces that `is_visible` accepts.
     pub(crate) fn availability(&self, is_visible: impl Fn(&str) -> bool) -> ClusterAvailability {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let mut classes: HashMap<RangeClass, (usize, RangeState)> = HashMap::new();
         let mut ranges = 0;
         for keyspace in catalog
@@ -257,7 +257,7 @@ impl Gateway {
     /// Returns why a range refuses linearizable requests now, by the rules of `explain`. `None` if it serves
     /// them, or if its keyspace does not support them.
     pub fn linearizable_problem(&self, range: RangeId) -> Option<String> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let keyspace = catalog.range(range).map(|(keyspace, _)| keyspace);
         if keyspace.is_some_and(|keyspace| keyspace.options.mode == Mode::Eventual) {
             return None;

@@ -10,7 +10,7 @@ use quorate_eventual::staleness::{ReplicaMeasurements, visible_after};
 use quorate_proto::v1;
 use quorate_types::{Mode, NodeId, RangeId, per_mille};
 
-use crate::gateway::Gateway;
+use crate::admin::Admin;
 use crate::request::errors::GatewayError;
 use crate::request::key::any_keyspace;
 use crate::request::receipt::as_micros;
@@ -308,7 +308,7 @@ fn describe_fatal_failures(reachable: &[NodeId], required: usize) -> String {
     format!("{} of nodes {} fail", spare + 1, nodes.join(", "))
 }
 
-impl Gateway {
+impl Admin {
     /// Returns the current outlook of each level for a key, or for the least available range of a keyspace.
     ///
     /// # Errors
@@ -318,7 +318,7 @@ impl Gateway {
         &self,
         request: &v1::ExplainRequest,
     ) -> Result<v1::ExplainResponse, GatewayError> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let keyspace = any_keyspace(&catalog, &request.keyspace)?;
         let ranges: Vec<&RangeView> = match &request.key {
             Some(key) => vec![keyspace.route(key).0],
@@ -352,7 +352,7 @@ impl Gateway {
             .iter()
             .map(|holder| self.holder_outlook(holder, &state));
         v1::ExplainResponse {
-            answered_by: self.node_id().0,
+            answered_by: self.node.node_id().0,
             mode: mode.to_string(),
             range: range.id.0,
             holders: holders.collect(),
@@ -365,7 +365,7 @@ impl Gateway {
 
     /// Returns the outlook of the region-local levels, if the range has primaries in this node's region.
     fn local_levels(&self, mode: Mode, state: &RangeState) -> Vec<v1::LevelOutlook> {
-        let distances = self.node().distances();
+        let distances = self.node.distances();
         let mut regional = state.clone();
         regional
             .holders
@@ -392,45 +392,46 @@ impl Gateway {
     }
 
     pub(super) fn range_state(&self, range: RangeId, replicas: &[NodeId]) -> RangeState {
-        let local_id = self.node_id();
+        let local_id = self.node.node_id();
         let without_eventual_store = || {
             let holder = |node: &NodeId| ReplicaMeasurements {
                 node: *node,
                 is_primary: true,
-                reachable: *node == local_id || self.node().peer_reachable(*node),
+                reachable: *node == local_id || self.node.peer_reachable(*node),
                 ..ReplicaMeasurements::default()
             };
             replicas.iter().map(holder).collect()
         };
-        let group = self.node().group(range);
+        let group = self.node.group(range);
         let age = group.as_ref().and_then(|group| group.age_bound());
-        let holders = self.eventual().measurements(range);
+        let holders = self.eventual_store.measurements(range);
         let holders: Vec<ReplicaMeasurements> =
             holders.unwrap_or_else(|_| without_eventual_store());
         let leader = match &group {
             Some(group) => group.leader(),
             // The node that served the last request may have lost leadership since.
             None => self
+                .router
                 .last_served(range)
-                .filter(|node| replicas.contains(node) && self.node().peer_reachable(*node)),
+                .filter(|node| replicas.contains(node) && self.node.peer_reachable(*node)),
         };
         let nodes: Vec<NodeId> = holders.iter().map(|holder| holder.node).collect();
         let mut slow_disks = nodes.clone();
-        slow_disks.retain(|node| self.node().is_disk_slow(*node));
+        slow_disks.retain(|node| self.node.is_disk_slow(*node));
         // Requests bypass a local replica whose disk is slow, so its state says nothing about them.
         let is_bypassed = slow_disks.contains(&local_id);
-        let leader = leader.filter(|leader| !is_bypassed || self.node().peer_reachable(*leader));
-        let is_peer = |node: &&NodeId| **node != local_id && self.node().is_routable(**node);
+        let leader = leader.filter(|leader| !is_bypassed || self.node.peer_reachable(*leader));
+        let is_peer = |node: &&NodeId| **node != local_id && self.node.is_routable(**node);
         let peer_connections = replicas
             .iter()
             .filter(is_peer)
-            .map(|peer| (*peer, self.node().connected_to(*peer, &nodes)));
+            .map(|peer| (*peer, self.node.connected_to(*peer, &nodes)));
         let health = Health {
             peer_connections: peer_connections.collect(),
             stalled_peers: replicas
                 .iter()
                 .copied()
-                .filter(|it| self.node().is_stalled_at(*it, range))
+                .filter(|it| self.node.is_stalled_at(*it, range))
                 .collect(),
             is_primary: replicas.contains(&local_id),
             is_stalled: !is_bypassed && group.is_some_and(|it| it.is_stalled()),
@@ -452,8 +453,8 @@ impl Gateway {
         let micros = |latencies: &[Duration], p| per_mille(latencies.to_vec(), p).map(as_micros);
         v1::HolderOutlook {
             node: holder.node.0,
-            region: self.node().catalog().region_of(holder.node).to_owned(),
-            distance_us: as_micros(self.node().distances().round_trip_to(holder.node)),
+            region: self.node.catalog().region_of(holder.node).to_owned(),
+            distance_us: as_micros(self.node.distances().round_trip_to(holder.node)),
             primary: holder.is_primary,
             reachable: holder.reachable,
             leader: state.leader == Some(holder.node),
@@ -467,9 +468,7 @@ impl Gateway {
     fn level_outlook(&self, query: &LevelQuery, state: &RangeState) -> v1::LevelOutlook {
         let availability = state.availability(query);
         let rung = query.rung();
-        let recent = self
-            .latencies()
-            .recent(RequestKind::new(query.is_put, &rung));
+        let recent = self.latencies.recent(RequestKind::new(query.is_put, &rung));
         let servable = availability.problem.is_none();
         let age = match query.level {
             _ if query.is_put || !servable => None,
@@ -480,7 +479,7 @@ impl Gateway {
         };
         let required = query.required_copies(state.primaries());
         let visible = (query.is_eventual() && !query.is_put && servable)
-            .then(|| visible_after(self.node_id(), &state.holders, required))
+            .then(|| visible_after(self.node.node_id(), &state.holders, required))
             .flatten();
         v1::LevelOutlook {
             operation: if query.is_put { "put" } else { "get" }.to_owned(),

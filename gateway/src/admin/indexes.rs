@@ -9,12 +9,12 @@ use quorate_proto::v1;
 use tokio::time::Instant;
 
 use super::status::META_NAME;
-use crate::gateway::Gateway;
+use crate::admin::Admin;
 use crate::request::errors::GatewayError;
 use crate::request::key::{any_keyspace, check_open};
 use crate::request::secret_marks::check_secrets;
 
-impl Gateway {
+impl Admin {
     /// Starts building an index, unless the same index already exists.
     ///
     /// # Errors
@@ -26,8 +26,8 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<v1::CreateIndexResponse, GatewayError> {
         let (name, requested) = (&request.keyspace, request.index.unwrap_or_default());
-        self.learn_keyspace(name).await;
-        let catalog = self.node().catalog();
+        self.router.learn_keyspace(name).await;
+        let catalog = self.node.catalog();
         let keyspace = any_keyspace(&catalog, name)?;
         check_open(keyspace)?;
         check_index(&requested, &keyspace.options)?;
@@ -62,7 +62,7 @@ impl Gateway {
         request: v1::DropIndexRequest,
         deadline: Instant,
     ) -> Result<v1::DropIndexResponse, GatewayError> {
-        let catalog = self.newest_or_local_catalog(deadline).await;
+        let catalog = self.router.newest_or_local_catalog(deadline).await;
         let id = index(&catalog, &request.keyspace, &request.name)?
             .engine_index
             .id;
@@ -71,7 +71,7 @@ impl Gateway {
         });
         let epoch = changed.await?.epoch();
         // Otherwise the index could still make another node refuse the client's next write.
-        self.node().await_catalog_everywhere(epoch, deadline).await;
+        self.node.await_catalog_everywhere(epoch, deadline).await;
         Ok(v1::DropIndexResponse {})
     }
 
@@ -85,7 +85,7 @@ impl Gateway {
         request: v1::ListIndexesRequest,
         deadline: Instant,
     ) -> Result<v1::ListIndexesResponse, GatewayError> {
-        let catalog = self.newest_or_local_catalog(deadline).await;
+        let catalog = self.router.newest_or_local_catalog(deadline).await;
         let all = &any_keyspace(&catalog, &request.keyspace)?.indexes;
         let reports = if all.iter().any(IndexView::is_unfinished) {
             self.index_reports().await
@@ -105,11 +105,11 @@ impl Gateway {
             keyspace: META_NAME.to_owned(),
             ..StatusRequest::default()
         };
-        let reports = self.node().reports(&request).await.into_iter();
+        let reports = self.node.reports(&request).await.into_iter();
         let index_reports = reports.filter_map(|(node, report)| match report {
             Some(report) => Some(report.indexes),
             // A reachable node that did not respond in time counts as having an empty report.
-            None => self.node().peer_reachable(node).then(Vec::new),
+            None => self.node.peer_reachable(node).then(Vec::new),
         });
         index_reports.collect()
     }

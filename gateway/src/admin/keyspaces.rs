@@ -18,7 +18,7 @@ use quorate_types::{Effect, KeyspaceOptions, Splitting, Survive, validate_keyspa
 use tokio::time::Instant;
 
 use crate::access::Principal;
-use crate::gateway::Gateway;
+use crate::admin::Admin;
 use crate::request::errors::GatewayError;
 use crate::request::key::{any_keyspace, check_catalog_loaded, check_open};
 use crate::request::secret_marks::{affected_prefix, check_secrets, marks};
@@ -28,7 +28,7 @@ const LEADERS_WAIT_MAX: Duration = Duration::from_secs(3);
 /// The polling interval during that wait.
 const LEADERS_WAIT_INTERVAL: Duration = Duration::from_millis(20);
 
-impl Gateway {
+impl Admin {
     /// Creates a keyspace, and waits briefly for its ranges on this node to elect leaders.
     ///
     /// # Errors
@@ -40,7 +40,7 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<v1::CreateKeyspaceResponse, GatewayError> {
         validate_keyspace_name(&request.name)?;
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let wire = request.options.unwrap_or_default();
         let survive = request
             .geography
@@ -48,7 +48,7 @@ impl Gateway {
             .and_then(|geography| geography.survive().parse().ok());
         let options =
             from_wire(&wire, default_options(&catalog, survive)).map_err(options_error)?;
-        self.schemas().check_new(&options, None, deadline).await?;
+        self.schemas.check_new(&options, None, deadline).await?;
         let name = request.name.as_str();
         let settings = Settings {
             geography: request.geography.as_ref(),
@@ -80,8 +80,8 @@ impl Gateway {
         request: v1::AlterKeyspaceRequest,
         deadline: Instant,
     ) -> Result<v1::AlterKeyspaceResponse, GatewayError> {
-        self.learn_keyspace(&request.name).await;
-        let catalog = self.node().catalog();
+        self.router.learn_keyspace(&request.name).await;
+        let catalog = self.node.catalog();
         let current = any_keyspace(&catalog, &request.name)?;
         check_open(current)?;
         let wire = request.options.unwrap_or_default();
@@ -89,9 +89,9 @@ impl Gateway {
         check_immutable_options(&current.options, &next)?;
         let changes_marks = marks(&next).ne(marks(&current.options));
         if marks(&next).count() > marks(&current.options).count() {
-            self.keyring().check_has_key()?;
+            self.keyring.check_has_key()?;
         }
-        self.schemas()
+        self.schemas
             .check_new(&next, Some(&current.options), deadline)
             .await?;
         let name = request.name.as_str();
@@ -114,7 +114,7 @@ impl Gateway {
             .await?;
         if changes_marks {
             // The client may send its next write to any node.
-            self.node()
+            self.node
                 .await_catalog_everywhere(catalog.epoch(), deadline)
                 .await;
         }
@@ -134,8 +134,8 @@ impl Gateway {
         request: v1::DropKeyspaceRequest,
         deadline: Instant,
     ) -> Result<v1::DropKeyspaceResponse, GatewayError> {
-        self.learn_keyspace(&request.name).await;
-        let catalog = self.node().catalog();
+        self.router.learn_keyspace(&request.name).await;
+        let catalog = self.node.catalog();
         let keyspace = any_keyspace(&catalog, &request.name)?;
         let (name, id) = (keyspace.name.as_str(), keyspace.id.0);
         self.change_catalog(deadline, name, |base| {
@@ -154,8 +154,8 @@ impl Gateway {
         &self,
         request: &v1::ListKeyspacesRequest,
     ) -> Result<v1::ListKeyspacesResponse, GatewayError> {
-        self.learn_keyspace(&request.name).await;
-        let catalog = self.node().catalog();
+        self.router.learn_keyspace(&request.name).await;
+        let catalog = self.node.catalog();
         let keyspaces = if request.name.is_empty() {
             check_catalog_loaded(&catalog)?;
             catalog.keyspaces().iter().map(keyspace_to_wire).collect()
@@ -171,31 +171,36 @@ impl Gateway {
     /// # Errors
     ///
     /// `PERMISSION_DENIED`, whether or not the named keyspace exists, or any error of
-    /// [`Gateway::list_keyspaces`].
+    /// [`Admin::list_keyspaces`].
     pub(crate) async fn visible_keyspaces(
         &self,
         principal: &Principal,
         request: &v1::ListKeyspacesRequest,
     ) -> Result<v1::ListKeyspacesResponse, GatewayError> {
         let name = &*request.name;
-        if !name.is_empty() && !self.has_any_grant(principal, name, &[]) {
-            self.authorize_one(principal, &Requirement::Any(name.into(), Permission::Read))?;
+        if !name.is_empty() && !self.authorizer.has_any_grant(principal, name, &[]) {
+            self.authorizer
+                .authorize_one(principal, &Requirement::Any(name.into(), Permission::Read))?;
         }
         let mut listed = self.list_keyspaces(request).await?;
         listed.keyspaces.retain_mut(|keyspace| {
             let name = &keyspace.name;
             if let Some(options) = &mut keyspace.options {
-                let is_visible =
-                    |prefix: &str| self.has_any_grant(principal, name, prefix.as_bytes());
+                let is_visible = |prefix: &str| {
+                    self.authorizer
+                        .has_any_grant(principal, name, prefix.as_bytes())
+                };
                 options
                     .schemas
                     .retain(|schema| is_visible(affected_prefix(&schema.prefix)));
                 options.quotas.retain(|quota| is_visible(&quota.prefix));
             }
-            let is_visible =
-                |index: &v1::Index| self.has_any_grant(principal, name, index.prefix.as_bytes());
+            let is_visible = |index: &v1::Index| {
+                self.authorizer
+                    .has_any_grant(principal, name, index.prefix.as_bytes())
+            };
             keyspace.indexes.retain(is_visible);
-            self.has_any_grant(principal, name, &[])
+            self.authorizer.has_any_grant(principal, name, &[])
         });
         Ok(listed)
     }
@@ -211,9 +216,9 @@ impl Gateway {
         principal: &Principal,
         deadline: Instant,
     ) -> Result<v1::SecretKeysResponse, GatewayError> {
-        let mut keys = self.keyring().survey(deadline).await?;
+        let mut keys = self.keyring.survey(deadline).await?;
         keys.keyspaces
-            .retain(|it| self.has_any_grant(principal, &it.keyspace, &[]));
+            .retain(|it| self.authorizer.has_any_grant(principal, &it.keyspace, &[]));
         Ok(keys)
     }
 
@@ -227,7 +232,7 @@ impl Gateway {
         + Send
         + Sync,
     ) -> Result<std::sync::Arc<CatalogView>, GatewayError> {
-        self.node()
+        self.node
             .update_catalog(deadline, change)
             .await
             .map_err(|error| match error {
@@ -243,8 +248,8 @@ impl Gateway {
             let local_ranges = keyspace
                 .ranges
                 .iter()
-                .filter(|range| range.replicas.contains(&self.node_id()));
-            let leaders = local_ranges.map(|range| self.node().group(range.id)?.leader());
+                .filter(|range| range.replicas.contains(&self.node.node_id()));
+            let leaders = local_ranges.map(|range| self.node.group(range.id)?.leader());
             if leaders.into_iter().all(|leader| leader.is_some()) {
                 return;
             }

@@ -10,7 +10,7 @@ use quorate_proto::v1;
 use quorate_types::{Mode, NodeId, encode_key};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
+use crate::admin::Admin;
 use crate::request::errors::GatewayError;
 use crate::request::key::{any_keyspace, check_open};
 use crate::request::validate;
@@ -19,7 +19,7 @@ use crate::request::validate;
 const RETURN_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-impl Gateway {
+impl Admin {
     /// Starts merging the two ranges that meet at a key. Reports progress if the merge has already started,
     /// and reports it as done if no range starts at the key.
     ///
@@ -31,7 +31,7 @@ impl Gateway {
         request: &v1::MergeRangeRequest,
         deadline: Instant,
     ) -> Result<v1::MergeRangeResponse, GatewayError> {
-        let catalog = self.newest_or_local_catalog(deadline).await;
+        let catalog = self.router.newest_or_local_catalog(deadline).await;
         let keyspace = any_keyspace(&catalog, &request.keyspace)?;
         check_open(keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;
@@ -77,7 +77,7 @@ impl Gateway {
         let now = Instant::now();
         let until = now + RETURN_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
         for node in needed {
-            while !self.node().peer_reachable(node) {
+            while !self.node.peer_reachable(node) {
                 if Instant::now() >= until {
                     let problem = format!(
                         "the ranges cannot be merged while node {node} is unreachable; retry when it is back"

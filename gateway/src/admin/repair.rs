@@ -8,7 +8,7 @@ use quorate_proto::internal::{
 use quorate_proto::v1;
 use quorate_types::{Mode, NodeId, RangeId};
 
-use crate::gateway::Gateway;
+use crate::admin::Admin;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
 
@@ -21,7 +21,7 @@ pub struct Repair {
     done: usize,
 }
 
-impl Gateway {
+impl Admin {
     /// Selects the ranges of the named keyspace, or of all keyspaces with an eventual store if `name` is
     /// empty.
     ///
@@ -29,7 +29,7 @@ impl Gateway {
     ///
     /// `KEYSPACE_NOT_FOUND`, or `FIELD_INVALID` if the keyspace has no eventual store.
     pub fn ranges_to_repair(&self, name: &str) -> Result<Repair, GatewayError> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         if !name.is_empty() && keyspace(&catalog, name)?.options.mode == Mode::Strong {
             let problem = "a strong keyspace has no eventual store to repair; Raft keeps its replicas in sync";
             return Err(GatewayError::field("keyspace", problem));
@@ -75,20 +75,20 @@ impl Gateway {
         range: RangeId,
         replicas: &[NodeId],
     ) -> Result<RepairedNow, String> {
-        let local_id = self.node_id();
+        let local_id = self.node.node_id();
         if replicas.contains(&local_id) {
-            let repaired = self.eventual().repair_now(range).await;
+            let repaired = self.eventual_store.repair_now(range).await;
             return repaired.map_err(|error| error.to_string());
         }
         let mut reachable = replicas.iter();
-        let peer = reachable.find(|node| self.node().peer_reachable(**node));
+        let peer = reachable.find(|node| self.node.peer_reachable(**node));
         let peer = *peer.ok_or("no replica is reachable")?;
         let request = EventualRequest {
             generation: None,
             request: Some(eventual_request::Request::RepairNow(RepairNow {})),
         };
         let response = self
-            .node()
+            .node
             .call_peer(peer, range, request, REPAIR_TIMEOUT)
             .await
             .map_err(|error| error.to_string())?;

@@ -15,9 +15,10 @@ use quorate_proto::v1;
 use quorate_types::{NodeId, Partitioning, RangeId};
 
 use crate::access::Principal;
-use crate::gateway::Gateway;
+use crate::admin::Admin;
 use crate::request::errors::GatewayError;
 use crate::request::key::any_keyspace;
+use crate::request::receipt::admin_receipt;
 
 /// The keyspace name that stands for the meta range.
 pub(super) const META_NAME: &str = "(meta)";
@@ -27,7 +28,7 @@ const HOT_KEYS_MAX: usize = 5;
 
 type Reports = Vec<(NodeId, Option<StatusResponse>)>;
 
-impl Gateway {
+impl Admin {
     /// Returns this node's view of all nodes, without hot keys.
     pub async fn status(&self) -> v1::StatusResponse {
         let mut status = self.status_with_keys().await;
@@ -44,30 +45,20 @@ impl Gateway {
                 Keys::One(hot.key.clone()),
                 Permission::Read,
             );
-            self.authorize_one(principal, &need).is_ok()
+            self.authorizer.authorize_one(principal, &need).is_ok()
         });
         status.hot_keys.truncate(HOT_KEYS_MAX);
         status
     }
 
-    /// Builds the receipt for a call served from this node's catalog at the given epoch.
-    pub(crate) fn admin_receipt(&self, catalog_epoch: u64) -> v1::AdminReceipt {
-        let age = self.node().catalog_age();
-        v1::AdminReceipt {
-            node: self.node_id().0,
-            catalog_epoch,
-            catalog_age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
-        }
-    }
-
     /// Returns the status with all hot keys. The caller must remove those that the user may not read.
     async fn status_with_keys(&self) -> v1::StatusResponse {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let request = StatusRequest {
             keyspace: META_NAME.to_owned(),
             ..StatusRequest::default()
         };
-        let reports = self.node().reports(&request).await;
+        let reports = self.node.reports(&request).await;
         let hot_keys = hot_keys(&reports);
         let mut reported: HashMap<NodeId, v1::NodeStatus> = reports
             .into_iter()
@@ -78,7 +69,7 @@ impl Gateway {
             let mut status = reported
                 .remove(&node.id)
                 .unwrap_or_else(|| unreachable_status(node));
-            status.clock_offset_ms = self.node().peer_clock_offset_ms(node.id).unwrap_or(0);
+            status.clock_offset_ms = self.node.peer_clock_offset_ms(node.id).unwrap_or(0);
             status.draining = node.draining;
             if node.draining && !status.reachable {
                 let ranges = ranges_on_node(&catalog, node.id).len();
@@ -88,11 +79,11 @@ impl Gateway {
         });
         v1::StatusResponse {
             nodes: nodes.collect(),
-            cluster: self.node().cluster().to_owned(),
+            cluster: self.node.cluster().to_owned(),
             catalog_epoch: catalog.epoch(),
-            answered_by: self.node_id().0,
+            answered_by: self.node.node_id().0,
             cluster_version: catalog.cluster_version().0,
-            receipt: Some(self.admin_receipt(catalog.epoch())),
+            receipt: Some(admin_receipt(&self.node, catalog.epoch())),
             hot_keys,
         }
     }
@@ -107,7 +98,7 @@ impl Gateway {
         let reachable = response.holders.iter().filter(|holder| holder.reachable);
         let reachable: Vec<NodeId> = reachable.map(|holder| NodeId(holder.node)).collect();
         let queries = reachable.into_iter();
-        let queries = queries.map(|node| async move { self.node().hot_keys_of(node).await });
+        let queries = queries.map(|node| async move { self.node.hot_keys_of(node).await });
         let reported = futures::future::join_all(queries).await;
         let mut reported = reported.into_iter().flatten();
         let mut hot = reported.find(|hot| hot.range == response.range)?;
@@ -126,7 +117,7 @@ impl Gateway {
         &self,
         request: &v1::RangesRequest,
     ) -> Result<v1::RangesResponse, GatewayError> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let all = request.keyspace.is_empty();
         if !all {
             any_keyspace(&catalog, &request.keyspace)?;
@@ -137,7 +128,7 @@ impl Gateway {
             sizes: request.sizes,
             ..StatusRequest::default()
         };
-        let reports = self.node().reports(&selected).await;
+        let reports = self.node.reports(&selected).await;
         let hot_keys = hot_keys(&reports).into_iter();
         let mut hot_keys: HashMap<u64, v1::HotKey> = hot_keys.map(|hot| (hot.range, hot)).collect();
         let mut by_range = by_range(reports);
@@ -168,7 +159,7 @@ impl Gateway {
 
     /// Returns each node's share of the ring and the number of replicas that it holds.
     pub fn ring(&self) -> v1::RingResponse {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let mut replicas: HashMap<NodeId, u32> = HashMap::new();
         for range in catalog
             .keyspaces()
@@ -196,11 +187,8 @@ impl Gateway {
 
     /// Whether a partial partition hides the leaders from this node, although its requests reach them.
     fn serves_through_relays(&self) -> bool {
-        let catalog = self.node().catalog();
-        let has_relays = catalog
-            .nodes()
-            .iter()
-            .any(|it| self.node().is_relayed(it.id));
+        let catalog = self.node.catalog();
+        let has_relays = catalog.nodes().iter().any(|it| self.node.is_relayed(it.id));
         has_relays && self.check_linearizable().is_ok()
     }
 
@@ -210,22 +198,22 @@ impl Gateway {
     ///
     /// The reason why it is not.
     pub fn ready(&self) -> Result<(), String> {
-        if self.is_stopping() {
+        if self.lifecycle.is_stopping() {
             return Err("the node is stopping".to_owned());
         }
-        if let Some(trouble) = self.node().problem() {
+        if let Some(trouble) = self.node.problem() {
             return Err(trouble);
         }
-        if let Some(problem) = self.node().certificate_problem() {
+        if let Some(problem) = self.node.certificate_problem() {
             return Err(problem);
         }
-        if self.node().is_disk_stalled() {
+        if self.node.is_disk_stalled() {
             return Err("the disk is stalled".to_owned());
         }
-        if self.node().catalog().epoch() == 0 {
+        if self.node.catalog().epoch() == 0 {
             return Err("the catalog has not been loaded yet".to_owned());
         }
-        let groups = self.node().groups();
+        let groups = self.node.groups();
         let knows_leader = groups.iter().any(|group| group.leader().is_some());
         if !groups.is_empty() && !knows_leader && !self.serves_through_relays() {
             return Err("no range on this node has a leader".to_owned());

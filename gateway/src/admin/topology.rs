@@ -19,7 +19,7 @@ use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
 use super::status::META_NAME;
-use crate::gateway::Gateway;
+use crate::admin::Admin;
 use crate::request::errors::GatewayError;
 
 /// Maximum time to wait for live nodes to be detected as reachable.
@@ -28,7 +28,7 @@ const PEER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of reasons for a blocked drain in one response.
 const BLOCKED_REASONS_MAX: usize = 10;
 
-impl Gateway {
+impl Admin {
     /// Starts moving a replica, or reports the progress of the move.
     ///
     /// # Errors
@@ -39,7 +39,7 @@ impl Gateway {
         request: &v1::MoveRangeRequest,
         deadline: Instant,
     ) -> Result<v1::MoveRangeResponse, GatewayError> {
-        let view = self.newest_or_local_catalog(deadline).await;
+        let view = self.router.newest_or_local_catalog(deadline).await;
         let (range, from) = (RangeId(request.range), NodeId(request.from));
         let (holders, moves) = (view.replicas(range), view.moves(range));
         if holders.is_empty() {
@@ -100,7 +100,7 @@ impl Gateway {
         let placement = Placement::new(view);
         loop {
             let is_usable =
-                |node: NodeId| self.node().peer_reachable(node) && !self.node().is_disk_full(node);
+                |node: NodeId| self.node.peer_reachable(node) && !self.node.is_disk_full(node);
             if let Some(to) = placement.target(range, from, is_usable) {
                 return Ok(to);
             }
@@ -124,7 +124,7 @@ impl Gateway {
 
     /// Lists the unreachable nodes, if the reachable ones are not a majority.
     fn unreachable_majority(&self, nodes: &[NodeId]) -> Option<String> {
-        let is_unreachable = |node: &&NodeId| !self.node().peer_reachable(**node);
+        let is_unreachable = |node: &&NodeId| !self.node.peer_reachable(**node);
         let unreachable = nodes.iter().filter(is_unreachable).map(ToString::to_string);
         let unreachable: Vec<String> = unreachable.collect();
         (unreachable.len() * 2 >= nodes.len()).then(|| unreachable.join(", "))
@@ -132,13 +132,13 @@ impl Gateway {
 
     /// Describes how far a range's new replica has caught up.
     async fn catch_up_progress(&self, range: RangeId, to: NodeId) -> String {
-        let view = self.node().catalog();
+        let view = self.node.catalog();
         let keyspace = view.range(range).map_or(META_NAME, |(one, _)| &one.name);
         let request = wire::StatusRequest {
             keyspace: keyspace.to_owned(),
             ..wire::StatusRequest::default()
         };
-        let reports = self.node().reports(&request).await;
+        let reports = self.node.reports(&request).await;
         let applied = |report: &wire::StatusResponse| {
             let mut replicas = report.replicas.iter().filter(|one| one.range == range.0);
             replicas.next()?.replica.as_ref().map(|one| one.applied)
@@ -173,7 +173,7 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<v1::DrainNodeResponse, GatewayError> {
         let node = NodeId(request.node);
-        let mut view = self.newest_or_local_catalog(deadline).await;
+        let mut view = self.router.newest_or_local_catalog(deadline).await;
         let is_draining = |view: &CatalogView| view.node(node).is_some_and(|one| one.draining);
         if is_draining(&view) == request.cancel || view.node(node).is_none_or(|one| one.removed) {
             let change = |base: &wire::Catalog| {
@@ -192,7 +192,7 @@ impl Gateway {
             current || moves.leaving.contains(&node.0)
         };
         let count = |ranges: usize| u32::try_from(ranges).unwrap_or(u32::MAX);
-        let report = self.node().node_status(node).await;
+        let report = self.node.node_status(node).await;
         let hints = report.as_ref().map_or(0, |status| status.hints);
         let mut blocked = self.drain_blockers(&view, node, &held_ranges);
         if report.is_none() {
@@ -223,7 +223,7 @@ impl Gateway {
     ) -> Result<wire::Catalog, CatalogError> {
         let mut next = with_draining(base, node, false)?;
         let needed = version_of(base);
-        if clear_skipped(&mut next, node) && self.node().supported_version(node) < Some(needed) {
+        if clear_skipped(&mut next, node) && self.node.supported_version(node) < Some(needed) {
             return Err(CatalogError::Refused(format!(
                 "node {node} was stopped when the cluster was upgraded to version {needed}; start it with \
                  the new binary, then retry"
@@ -248,7 +248,7 @@ impl Gateway {
                 ));
             }
             let is_usable =
-                |node: NodeId| self.node().peer_reachable(node) && !self.node().is_disk_full(node);
+                |node: NodeId| self.node.peer_reachable(node) && !self.node.is_disk_full(node);
             let to = placement.target(*range, node, is_usable);
             let is_removable = view.can_remove_replica(*range, node);
             // A move in progress may free a target.
@@ -277,13 +277,13 @@ impl Gateway {
     ) -> Result<v1::RemoveNodeResponse, GatewayError> {
         let node = NodeId(request.node);
         let refused = |reason: String| Err(GatewayError::field("node", reason));
-        match self.node().catalog().node(node) {
+        match self.node.catalog().node(node) {
             None => return refused(format!("node {node} not found")),
             // Already removed: this is a retry after a lost response.
             Some(member) if member.removed => return Ok(v1::RemoveNodeResponse {}),
             Some(_) => {}
         }
-        match self.node().node_status(node).await {
+        match self.node.node_status(node).await {
             Some(status) if status.hints > 0 => {
                 return refused(format!(
                     "node {node} holds {} hinted write(s) for unreachable nodes; run `quorate node drain \
@@ -318,7 +318,7 @@ let held_ranges = ranges_on_node(&view, node).len() + postponed.count();
 
     /// Gives up an unreachable node's data, and fails until its replicas have been rebuilt.
     async fn rebuild_lost_node(&self, node: NodeId, deadline: Instant) -> Result<(), GatewayError> {
-        let view = self.newest_or_local_catalog(deadline).await;
+        let view = self.router.newest_or_local_catalog(deadline).await;
         let left = view.ranges_to_rebuild(node);
         if left == 0 || view.cluster_version() < REPLICATION_VERSION {
             return Ok(());
@@ -333,7 +333,7 @@ let held_ranges = ranges_on_node(&view, node).len() + postponed.count();
         }
         let mut progress = format!("rebuilding {left} range(s) of node {node} on other nodes");
         let is_down = |other: &NodeId| {
-            !self.node().is_routable(*other) && !is_lost(view.wire(), *other) && *other != node
+            !self.node.is_routable(*other) && !is_lost(view.wire(), *other) && *other != node
         };
         if let Some(other) = view.staying_nodes().map(|it| it.id).find(is_down) {
             progress +=
@@ -370,11 +370,11 @@ Some(format!(
     ///
     /// `FIELD_INVALID`, naming the nodes that do not respond.
     pub async fn finish_upgrade(&self, deadline: Instant) -> Result<ClusterVersion, GatewayError> {
-        let upgraded = self.node().finish_upgrade(deadline).await;
+        let upgraded = self.node.finish_upgrade(deadline).await;
         upgraded.map_err(|error| topology_error("upgrade", error))
     }
 
-    /// Like [`Gateway::change_topology`], but also succeeds if the catalog rejects the change because it
+    /// Like [`Admin::change_topology`], but also succeeds if the catalog rejects the change because it
     /// `has_started` already: the response to an earlier attempt was lost, or another caller was faster.
     pub(super) async fn start_operation(
         &self,
@@ -383,9 +383,9 @@ Some(format!(
         change: impl Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync,
         has_started: impl Fn(&CatalogView) -> bool + Send,
     ) -> Result<Arc<CatalogView>, GatewayError> {
-        match self.node().update_catalog(deadline, change).await {
+        match self.node.update_catalog(deadline, change).await {
             Err(refused @ UpdateError::Refused(_)) => {
-                let newest = self.newest_or_local_catalog(deadline).await;
+                let newest = self.router.newest_or_local_catalog(deadline).await;
                 if has_started(&newest) {
                     return Ok(newest);
                 }
@@ -402,7 +402,7 @@ Some(format!(
         field: &'static str,
         change: impl Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync,
     ) -> Result<Arc<CatalogView>, GatewayError> {
-        let changed = self.node().update_catalog(deadline, change).await;
+        let changed = self.node.update_catalog(deadline, change).await;
         changed.map_err(|error| topology_error(field, error))
     }
 }

@@ -4,13 +4,14 @@
 //!
 //! Only the part of an offset that message delay cannot explain counts.
 
+use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_types::NodeId;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 
-use crate::gateway::{Gateway, WeakGateway};
+use crate::lifecycle::Lifecycle;
 
 /// The interval between checks of the peers' clock offsets.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -24,25 +25,25 @@ fn majority_offset(peers: usize, mut offsets_ms: Vec<i64>) -> Option<i64> {
 }
 
 /// Checks the clock offsets periodically until the gateway is dropped.
-pub(crate) async fn run(gateway: WeakGateway) {
-    while let Some(gateway) = gateway.upgrade() {
-        let (peers, offsets) = offsets(&gateway);
+pub(crate) async fn run(lifecycle: Weak<Lifecycle>) {
+    while let Some(lifecycle) = lifecycle.upgrade() {
+        let (peers, offsets) = offsets(&lifecycle);
         let offset = majority_offset(peers, offsets).unwrap_or(0);
-        let before = gateway.clock_offset_ms().swap(offset, Ordering::Relaxed);
+        let before = lifecycle.clock_offset_ms().swap(offset, Ordering::Relaxed);
         if (before == 0) != (offset == 0) {
             tracing::warn!(
                 offset_ms = offset,
                 "clock offset from most peers crossed the allowed limit"
             );
         }
-        drop(gateway);
+        drop(lifecycle);
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 /// Returns the number of peers, and the clock offsets of the reachable ones in milliseconds.
-fn offsets(gateway: &Gateway) -> (usize, Vec<i64>) {
-    let node = gateway.node();
+fn offsets(lifecycle: &Lifecycle) -> (usize, Vec<i64>) {
+    let node = lifecycle.node();
     let catalog = node.catalog();
     let members = catalog.nodes().iter().filter(|peer| !peer.removed);
     let mut peers: Vec<NodeId> = members.map(|peer| peer.id).collect();

@@ -5,6 +5,7 @@
 //! ranges' side is in `cache_scan`.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
@@ -14,13 +15,14 @@ use quorate_proto::internal::cache_scan::Cutoff;
 use quorate_proto::internal::transaction_answer::Answer;
 use quorate_proto::internal::transaction_step::Step;
 use quorate_proto::internal::{CacheScan, CacheScanResult};
+use quorate_raft::RaftNode;
 use quorate_types::{NodeId, RangeId, Task, Timestamp};
 use tokio::time::Instant;
 
-use crate::eventual::cache_scan::SCAN_DURATION;
-use crate::gateway::{Gateway, WeakGateway};
+use crate::cache_scan::{CacheScanner, SCAN_DURATION};
 use crate::request::errors::GatewayError;
 use crate::routing::leader::AttemptError;
+use crate::strong::StrongPath;
 
 /// The minimum pause between two checks. After a long scan, the pause is `PAUSE_FACTOR` times the scan's
 /// duration.
@@ -78,8 +80,8 @@ fn cutoffs(measured: &Measurements, max_bytes: u64) -> BTreeMap<RangeId, Cutoff>
 }
 
 /// Runs eviction until the gateway is dropped.
-pub(crate) async fn run(gateway: WeakGateway) {
-    let Some(mut catalogs) = gateway.upgrade().map(|it| it.node().watch_catalog()) else {
+pub(crate) async fn run(evictor: Weak<Evictor>) {
+    let Some(mut catalogs) = evictor.upgrade().map(|it| it.node.watch_catalog()) else {
         return;
     };
     let mut latest = Measurements::new();
@@ -89,7 +91,7 @@ pub(crate) async fn run(gateway: WeakGateway) {
         let Ok(catalog) = has_cache.await.map(|catalog| catalog.clone()) else {
             return;
         };
-        let Some(gateway) = gateway.upgrade() else {
+        let Some(evictor) = evictor.upgrade() else {
             return;
         };
         let (mut earlier, mut scan_time) = (std::mem::take(&mut latest), Duration::ZERO);
@@ -107,16 +109,16 @@ pub(crate) async fn run(gateway: WeakGateway) {
             for ranges in keyspace.ranges.chunks(count / shares) {
                 let coordinator = ranges
                     .iter()
-                    .find_map(|range| gateway.first_reachable(range));
-                if coordinator != Some(gateway.node_id()) {
+                    .find_map(|range| evictor.first_reachable(range));
+                if coordinator != Some(evictor.node.node_id()) {
                     continue;
                 }
                 let started = Instant::now();
-                let measured = gateway.measure_all(ranges, &mut earlier).await;
+                let measured = evictor.measure_all(ranges, &mut earlier).await;
                 // Any further time was spent waiting for a failed node, which is no reason to pause.
                 let work: Duration = measured.values().map(|it| it.work).sum();
                 scan_time += started.elapsed().min(work);
-                gateway
+                evictor
                     .evict(
                         ranges,
                         &measured,
@@ -126,15 +128,34 @@ pub(crate) async fn run(gateway: WeakGateway) {
                 latest.extend(measured);
             }
         }
-        drop(gateway);
+        drop(evictor);
         tokio::time::sleep(CHECK_INTERVAL.max(scan_time * PAUSE_FACTOR)).await;
     }
 }
 
-impl Gateway {
+/// Decides which keys of a cache to evict.
+pub(crate) struct Evictor {
+    node: RaftNode,
+    cache_scanner: Arc<CacheScanner>,
+    strong: Arc<StrongPath>,
+}
+
+impl Evictor {
+    pub(crate) fn new(
+        node: RaftNode,
+        cache_scanner: Arc<CacheScanner>,
+        strong: Arc<StrongPath>,
+    ) -> Evictor {
+        Evictor {
+            node,
+            cache_scanner,
+            strong,
+        }
+    }
+
     fn first_reachable(&self, range: &RangeView) -> Option<NodeId> {
         let mut replicas = range.replicas.iter().copied();
-        replicas.find(|node| self.node().peer_reachable(*node))
+        replicas.find(|node| self.node.peer_reachable(*node))
     }
 
     /// Measures the ranges that respond. Takes those that have not changed from `earlier`.
@@ -151,10 +172,9 @@ impl Gateway {
         while let Some((range, result)) = scans.next().await {
             match result {
                 Ok(measurement) => _ = measured.insert(range, measurement),
-                Err(error) => {
-                    self.node()
-                        .record_task(Task::Eviction, range, Some(error.to_string()))
-                }
+                Err(error) => self
+                    .node
+                    .record_task(Task::Eviction, range, Some(error.to_string())),
             }
         }
         measured
@@ -166,7 +186,7 @@ impl Gateway {
         range: &RangeView,
         earlier: Option<Measurement>,
     ) -> Result<Measurement, GatewayError> {
-        let now = self.node().now();
+        let now = self.node.now();
         let scan = CacheScan {
             start: range.interval.start.clone(),
             now: now.0,
@@ -211,7 +231,7 @@ impl Gateway {
                         .await
                         .err();
                 }
-                self.node()
+                self.node
                     .record_task(Task::Eviction, range.id, error.map(|it| it.to_string()));
             });
         }
@@ -246,11 +266,12 @@ impl Gateway {
         range: RangeId,
         scan: CacheScan,
     ) -> Result<CacheScanResult, GatewayError> {
-        if node == self.node_id() {
-            return self.scan_cache(range, scan).await;
+        if node == self.node.node_id() {
+            return self.cache_scanner.scan_cache(range, scan).await;
         }
         let (step, now) = (Step::CacheScan(scan), Instant::now());
         match self
+            .strong
             .run_remote_step(node, range, &step, now, now + REMOTE_STEP_TIMEOUT)
             .await
         {

@@ -5,7 +5,7 @@
 //! lease was ending is found by the next poll.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
@@ -15,7 +15,7 @@ use quorate_raft::machine::leases::LeaseKey;
 use quorate_types::{Mode, RangeId};
 use tokio::time::Instant;
 
-use crate::gateway::{Gateway, WeakGateway};
+use crate::strong::StrongPath;
 
 /// The pause between two polling rounds.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,16 +35,16 @@ struct LeaseQuery<'a> {
 }
 
 /// Polls until the gateway is dropped.
-pub(crate) async fn run(gateway: WeakGateway) {
-    while let Some(gateway) = gateway.upgrade() {
-        poll_leases(&gateway).await;
-        drop(gateway);
+pub(crate) async fn run(strong: Weak<StrongPath>) {
+    while let Some(strong) = strong.upgrade() {
+        poll_leases(&strong).await;
+        drop(strong);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn poll_leases(gateway: &Gateway) {
-    let catalog = gateway.node().catalog();
+async fn poll_leases(strong: &StrongPath) {
+    let catalog = strong.node().catalog();
     let leased = catalog
         .keyspaces()
         .iter()
@@ -56,13 +56,13 @@ async fn poll_leases(gateway: &Gateway) {
     let mut queries = Vec::new();
     for keyspace in leased {
         for range in &keyspace.ranges {
-            if let Some(group) = gateway.node().group(range.id).filter(|g| g.is_leader()) {
+            if let Some(group) = strong.node().group(range.id).filter(|g| g.is_leader()) {
                 collect_queries(keyspace, &group, &mut queries);
             }
         }
     }
     stream::iter(queries)
-        .for_each_concurrent(CONCURRENT_QUERIES_MAX, |query| run_query(gateway, query))
+        .for_each_concurrent(CONCURRENT_QUERIES_MAX, |query| run_query(strong, query))
         .await;
 }
 
@@ -93,7 +93,7 @@ fn collect_queries<'a>(
     }
 }
 
-async fn run_query(gateway: &Gateway, query: LeaseQuery<'_>) {
+async fn run_query(strong: &StrongPath, query: LeaseQuery<'_>) {
     let LeaseQuery {
         keyspace,
         home,
@@ -101,7 +101,7 @@ async fn run_query(gateway: &Gateway, query: LeaseQuery<'_>) {
         leases,
     } = query;
     let deadline = Instant::now() + QUERY_TIMEOUT;
-    let deleted = gateway.delete_keys_if_ended(keyspace, home, &group, &leases, deadline);
+    let deleted = strong.delete_keys_if_ended(keyspace, home, &group, &leases, deadline);
     if let Err(error) = deleted.await {
         tracing::debug!(range = %group.range_id(), ?error, "failed to delete keys of ended leases");
     }

@@ -3,14 +3,15 @@
 //! Without a majority, a scan of several ranges can only use a revision that all had closed before. An idle
 //! range would make that revision arbitrarily old. A keyspace without writes costs no log entries.
 
+use std::sync::Weak;
 use std::time::Duration;
 
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_types::Revision;
 use quorate_types::planted::{Bug, is_planted};
 
-use crate::gateway::{Gateway, WeakGateway};
-use crate::strong::read_point::CATCH_UP_TIMEOUT;
+use crate::causality::session::CATCH_UP_TIMEOUT;
+use crate::routing::Router;
 
 /// The pause between two passes.
 const PASS_INTERVAL: Duration = Duration::from_millis(200);
@@ -21,23 +22,23 @@ const LAG_PER_RANGE: Duration = Duration::from_millis(100);
 const RANGES_PER_PASS_MAX: usize = 16;
 
 /// Runs passes until the gateway is dropped.
-pub(crate) async fn run(gateway: WeakGateway) {
-    while let Some(gateway) = gateway.upgrade() {
-        for keyspace in gateway.node().catalog().keyspaces() {
+pub(crate) async fn run(router: Weak<Router>) {
+    while let Some(router) = router.upgrade() {
+        for keyspace in router.node().catalog().keyspaces() {
             if keyspace.ranges.len() > 1
                 && !keyspace.options.history.is_zero()
                 && !is_planted(Bug::CopyWaitsForIdleRanges)
             {
-                advance(&gateway, keyspace);
+                advance(&router, keyspace);
             }
         }
-        drop(gateway);
+        drop(router);
         tokio::time::sleep(PASS_INTERVAL).await;
     }
 }
 
-fn advance(gateway: &Gateway, keyspace: &KeyspaceView) {
-    let node = gateway.node();
+fn advance(router: &Router, keyspace: &KeyspaceView) {
+    let node = router.node();
     let groups = || keyspace.ranges.iter().filter_map(|it| node.group(it.id));
     let last_change = groups().map(|group| group.applied().last_change).max();
     let ranges = u32::try_from(keyspace.ranges.len()).unwrap_or(u32::MAX);

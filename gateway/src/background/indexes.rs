@@ -2,6 +2,7 @@
 //! the catalog, so another node resumes the work if that leader fails.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,17 +12,20 @@ use quorate_cluster::indexes::{IndexView, State, with_state, with_unique_indexes
 use quorate_proto::internal::transaction_step::Step;
 use quorate_proto::query::{span_to_wire, term_from_wire};
 use quorate_proto::v1;
+use quorate_raft::RaftNode;
 use quorate_types::RangeId;
 use quorate_types::limits::TERM_STORED_MAX_BYTES;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::query::{Term, TermSpan};
 use tokio::time::Instant;
 
+use crate::admin::Admin;
 use crate::admin::indexes::with_progress;
-use crate::gateway::{Gateway, WeakGateway};
+use crate::operations::Operations;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-use crate::strong::scan::RANGE_CONCURRENCY_MAX;
+use crate::routing::RANGE_CONCURRENCY_MAX;
+use crate::strong::StrongPath;
 use crate::strong::unique::{format_term, guards};
 
 /// The interval between checks of unfinished indexes.
@@ -35,8 +39,8 @@ const PAGE_ENTRIES: u32 = 2_000;
 type SearchProgress = BTreeMap<u64, Term>;
 
 /// Advances indexes until the gateway is dropped.
-pub(crate) async fn run(gateway: WeakGateway) {
-    let Some(mut catalogs) = gateway.upgrade().map(|it| it.node().watch_catalog()) else {
+pub(crate) async fn run(index_builder: Weak<IndexBuilder>) {
+    let Some(mut catalogs) = index_builder.upgrade().map(|it| it.node.watch_catalog()) else {
         return;
     };
     let mut progress = SearchProgress::new();
@@ -45,27 +49,52 @@ pub(crate) async fn run(gateway: WeakGateway) {
         let Ok(catalog) = unfinished.await.map(|catalog| catalog.clone()) else {
             return;
         };
-        let Some(gateway) = gateway.upgrade() else {
+        let Some(index_builder) = index_builder.upgrade() else {
             return;
         };
-        let meta = gateway.node().group(RangeId::META);
+        let meta = index_builder.node.group(RangeId::META);
         if meta.is_some_and(|meta| meta.is_leader()) {
             let open: Vec<_> = catalog
                 .indexes()
                 .filter(|(it, _)| !it.is_closed())
                 .collect();
             for (keyspace, index) in open {
-                if let Err(error) = gateway.advance_index(keyspace, index, &mut progress).await {
+                if let Err(error) = index_builder
+                    .advance_index(keyspace, index, &mut progress)
+                    .await
+                {
                     tracing::debug!(index = index.descriptor.name, %error, "failed to advance index; will retry");
                 }
             }
         }
-        drop(gateway);
+        drop(index_builder);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-impl Gateway {
+/// Advances indexes through their states.
+pub(crate) struct IndexBuilder {
+    node: RaftNode,
+    strong: Arc<StrongPath>,
+    operations: Arc<Operations>,
+    admin: Arc<Admin>,
+}
+
+impl IndexBuilder {
+    pub(crate) fn new(
+        node: RaftNode,
+        strong: Arc<StrongPath>,
+        operations: Arc<Operations>,
+        admin: Arc<Admin>,
+    ) -> IndexBuilder {
+        IndexBuilder {
+            node,
+            strong,
+            operations,
+            admin,
+        }
+    }
+
     /// Makes all ranges of a restored keyspace check writes against its unique indexes, before the keyspace
     /// opens. The search for duplicates among the restored keys follows once it is open.
     ///
@@ -82,7 +111,7 @@ impl Gateway {
         {
             return Ok(());
         }
-        let changed = self.change_catalog(deadline, &keyspace.name, |base| {
+        let changed = self.admin.change_catalog(deadline, &keyspace.name, |base| {
             Ok(with_unique_indexes_checking(base, keyspace.id))
         });
         // No write is in flight, so the last guard is enough.
@@ -99,7 +128,7 @@ impl Gateway {
     ) -> Result<(), GatewayError> {
         let (state, problem) = match index.descriptor.state() {
             State::Building => {
-                let info = with_progress(index, &self.index_reports().await);
+                let info = with_progress(index, &self.admin.index_reports().await);
                 match (info.nodes_done == info.nodes, info.unique) {
                     (false, _) => return Ok(()),
                     (true, false) => (State::Ready, String::new()),
@@ -123,9 +152,11 @@ impl Gateway {
             }
             State::Ready | State::Failed | State::Unspecified => return Ok(()),
         };
-        let changed = self.change_catalog(Instant::now() + STEP_TIMEOUT, &keyspace.name, |base| {
-            with_state(base, &index.descriptor, state, &problem)
-        });
+        let changed =
+            self.admin
+                .change_catalog(Instant::now() + STEP_TIMEOUT, &keyspace.name, |base| {
+                    with_state(base, &index.descriptor, state, &problem)
+                });
         changed.await.map(drop)
     }
 
@@ -134,7 +165,8 @@ impl Gateway {
         for range in &keyspace.ranges {
             let step = &step;
             requests.push(async move {
-                self.run_step(range, step, Instant::now() + STEP_TIMEOUT)
+                self.strong
+                    .run_step(range, step, Instant::now() + STEP_TIMEOUT)
                     .await
             });
         }
@@ -165,7 +197,10 @@ impl Gateway {
         let (mut stored, mut keys) = (Bytes::new(), BTreeMap::new());
         loop {
             let context = Context::new(Instant::now(), Instant::now() + STEP_TIMEOUT);
-            let page = self.query_index(keyspace, index, &request, context).await?;
+            let page = self
+                .operations
+                .query_index(keyspace, index, &request, context)
+                .await?;
             for (row, term) in page.entries.into_iter().zip(page.terms) {
                 let Some(term) = term_from_wire(Some(term))? else {
                     continue;

@@ -7,5 +7,4 @@ pub(crate) mod eviction;
 pub(crate) mod foreign_leases;
 pub(crate) mod idle_ranges;
 pub(crate) mod indexes;
-mod nodes_wanted;
 pub(crate) mod transactions;

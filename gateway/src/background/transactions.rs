@@ -2,7 +2,7 @@
 //! The leader of a participant range asks the home range for the outcome of old reservations. The leader of a
 //! home range makes the participants finish, and then discards the decision.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -15,9 +15,9 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Revision, Task, Timestamp};
 use tokio::time::Instant;
 
-use crate::gateway::{Gateway, WeakGateway};
 use crate::request::request_ids::command_without_id;
 use crate::state::attempts::DECISION_RETENTION;
+use crate::strong::StrongPath;
 
 /// The pause between two recovery passes.
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,27 +31,27 @@ const CONCURRENT_QUERIES_MAX: usize = 16;
 const FORGET_BATCH_MAX: usize = 1_000;
 
 /// Runs recovery passes until the gateway is dropped.
-pub(crate) async fn run(gateway: WeakGateway) {
-    while let Some(gateway) = gateway.upgrade() {
-        recover(&gateway).await;
-        gateway.attempts().prune(gateway.node().now());
-        drop(gateway);
+pub(crate) async fn run(strong: Weak<StrongPath>) {
+    while let Some(strong) = strong.upgrade() {
+        recover(&strong).await;
+        strong.attempts().prune(strong.node().now());
+        drop(strong);
         tokio::time::sleep(RECOVERY_INTERVAL).await;
     }
 }
 
-async fn recover(gateway: &Gateway) {
-    let catalog = gateway.node().catalog();
+async fn recover(strong: &StrongPath) {
+    let catalog = strong.node().catalog();
     let multi_range = catalog
         .keyspaces()
         .iter()
         .filter(|one| one.ranges.len() > 1);
     let ranges = multi_range.flat_map(|keyspace| &keyspace.ranges);
     let led_groups: Vec<Arc<Group>> = ranges
-        .filter_map(|range| gateway.node().group(range.id))
+        .filter_map(|range| strong.node().group(range.id))
         .filter(|group| group.has_transactions() && group.is_leader())
         .collect();
-    let now = gateway.node().now();
+    let now = strong.node().now();
     let mut queries: Vec<BoxFuture<'_, ()>> = Vec::new();
     let mut oldest = Duration::ZERO;
     for group in &led_groups {
@@ -63,7 +63,7 @@ async fn recover(gateway: &Gateway) {
         for one in reserved {
             let age = now.saturating_duration_since(Timestamp(one.since.0));
             oldest = oldest.max(age);
-            queries.push(Box::pin(resolve_reservation(gateway, group, one)));
+            queries.push(Box::pin(resolve_reservation(strong, group, one)));
         }
     }
     metrics::gauge!("quorate_reserved_seconds").set(oldest.as_secs_f64());
@@ -72,15 +72,15 @@ async fn recover(gateway: &Gateway) {
         .collect::<()>()
         .await;
     for group in &led_groups {
-        discard_decisions(gateway, group, now).await;
+        discard_decisions(strong, group, now).await;
     }
 }
 
 /// Asks the home range for the outcome, and applies or releases the reservation once it is decided.
-async fn resolve_reservation(gateway: &Gateway, group: &Group, reserved: ReservationInfo) {
+async fn resolve_reservation(strong: &StrongPath, group: &Group, reserved: ReservationInfo) {
     let deadline = Instant::now() + QUERY_TIMEOUT;
     let query = Step::Ask(reserved.attempt.into());
-    let verdict = match gateway
+    let verdict = match strong
         .run_step_for_key(&reserved.home, &query, deadline)
         .await
     {
@@ -96,11 +96,11 @@ async fn resolve_reservation(gateway: &Gateway, group: &Group, reserved: Reserva
         revision: verdict.revision,
         succeeded: verdict.succeeded,
     };
-    propose(gateway, group, command::Operation::Finish(finish)).await;
+    propose(strong, group, command::Operation::Finish(finish)).await;
 }
 
 /// Discards this home range's decisions once all participants have finished.
-async fn discard_decisions(gateway: &Gateway, group: &Group, now: Timestamp) {
+async fn discard_decisions(strong: &StrongPath, group: &Group, now: Timestamp) {
     let cutoff = Revision(now.saturating_sub(DECISION_RETENTION).0);
     let due = group.decided_before(cutoff, FORGET_BATCH_MAX);
     let deadline = Instant::now() + QUERY_TIMEOUT;
@@ -108,8 +108,8 @@ async fn discard_decisions(gateway: &Gateway, group: &Group, now: Timestamp) {
     for (attempt, one) in due {
         queries.push(Box::pin(async move {
             let decided = Some((Revision(one.revision), one.succeeded));
-            let is_done = gateway.attempts().has_finished(attempt)
-                || gateway
+            let is_done = strong.attempts().has_finished(attempt)
+                || strong
                     .finish(&one.elsewhere, attempt, decided, deadline)
                     .await;
             is_done.then(|| attempt.into())
@@ -122,7 +122,7 @@ async fn discard_decisions(gateway: &Gateway, group: &Group, now: Timestamp) {
     let attempts: Vec<wire::Attempt> = done.into_iter().flatten().collect();
     if !attempts.is_empty() {
         propose(
-            gateway,
+            strong,
             group,
             command::Operation::Forget(Forget { attempts }),
         )
@@ -130,13 +130,13 @@ async fn discard_decisions(gateway: &Gateway, group: &Group, now: Timestamp) {
     }
 }
 
-async fn propose(gateway: &Gateway, group: &Group, operation: command::Operation) {
+async fn propose(strong: &StrongPath, group: &Group, operation: command::Operation) {
     let proposed = group.propose(
         command_without_id(operation),
         Instant::now() + QUERY_TIMEOUT,
     );
     let error = proposed.await.err().map(|error| error.to_string());
-    gateway
+    strong
         .node()
         .record_task(Task::TransactionRecovery, group.range_id(), error);
 }

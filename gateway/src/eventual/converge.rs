@@ -15,13 +15,13 @@ use quorate_types::causal::{Context as Sealed, Dots};
 use quorate_types::{Mode, NodeId, RangeId, Revision, boxed_future};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
+use crate::causality::session::{Session, describe_missing};
+use crate::eventual::EventualPath;
 use crate::request::context::Context;
 use crate::request::errors::{GatewayError, MissingWrites};
 use crate::request::key::{KeyRef, keyspace};
 use crate::request::session_token::SeenWrites;
 use crate::request::validate;
-use crate::strong::session::{Session, describe_missing};
 
 /// Maximum number of replicas that are asked at a time.
 const CONCURRENT_POLLS_MAX: usize = 64;
@@ -47,7 +47,7 @@ struct AwaitedWrites<'a> {
     ranges: Vec<RangeWrites<'a>>,
 }
 
-impl Gateway {
+impl EventualPath {
     /// Waits until all primaries hold the writes of the request's token or context.
     ///
     /// # Errors
@@ -59,7 +59,7 @@ impl Gateway {
         request: v1::AwaitConvergedRequest,
         context: Context,
     ) -> Result<v1::AwaitConvergedResponse, GatewayError> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         let awaited = self.decode_awaited_writes(keyspace, &request)?;
         if let Some(forwarded) = context.forwarded {
@@ -92,7 +92,7 @@ impl Gateway {
                 Err(missing) => lacking.push(missing),
             }
         }
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         if let Some(missing) = lacking
             .iter()
             .find(|missing| catalog.has_ended(missing.range))
@@ -122,7 +122,7 @@ impl Gateway {
             session_token: request.session_token.clone(),
             ..v1::Consistency::default()
         };
-        let session = self.session(keyspace, Some(&consistency))?;
+        let session = self.causality.session(keyspace, Some(&consistency))?;
         let range_writes = match (session.has_token(), request.context.is_empty()) {
             (true, true) => {
                 let ranges = keyspace.ranges.iter();
@@ -160,7 +160,7 @@ impl Gateway {
             user_key: &request.key,
             key: key.clone(),
         };
-        let dots = key_ref.with_binding(self.node().cluster(), |binding| {
+        let dots = key_ref.with_binding(self.node.cluster(), |binding| {
             Sealed(request.context.clone()).open(binding)
         });
         let dots = dots.map_err(EventualError::from)?;
@@ -190,7 +190,7 @@ impl Gateway {
         };
         v1::AwaitConvergedResponse {
             receipt: Some(v1::Receipt {
-                node: self.node_id().0,
+                node: self.node.node_id().0,
                 replicas,
                 revision: revision.unwrap_or(0),
                 session_token: token,
@@ -210,8 +210,8 @@ impl Gateway {
     ) -> Result<(NodeId, RangeId, Revision), MissingWrites> {
         let range = writes.range.id;
         loop {
-            let until = deadline.min(Instant::now() + self.node().scaled_timeout(LOCAL_WAIT_MAX));
-            let result = if node == self.node_id() {
+            let until = deadline.min(Instant::now() + self.node.scaled_timeout(LOCAL_WAIT_MAX));
+            let result = if node == self.node.node_id() {
                 let local = self.await_all_local(awaited, std::iter::once(writes), until);
                 local.await.map_err(|error| error.to_string())
             } else {
@@ -220,7 +220,7 @@ impl Gateway {
             let retry_at = Instant::now() + RETRY_PAUSE;
             match result {
                 Ok(revision) => return Ok((node, range, revision)),
-                Err(reason) if retry_at >= deadline || self.node().catalog().has_ended(range) => {
+                Err(reason) if retry_at >= deadline || self.node.catalog().has_ended(range) => {
                     return Err(MissingWrites {
                         node,
                         range,
@@ -242,13 +242,16 @@ impl Gateway {
         let request = Request::AwaitConverged(request.clone());
         let left = until.saturating_duration_since(Instant::now());
         let context = Context::new(Instant::now(), until);
-        let response = self.forward(node, range, request, &context, left).await;
+        let response = self
+            .router
+            .forward(node, range, request, &context, left)
+            .await;
         let response = response.map_err(|error| match error {
             CallError::NotSent(_) => "cannot be reached".to_owned(),
             error => error.to_string(),
         })?;
         if response.has_ended {
-            self.node().record_ended(range);
+            self.node.record_ended(range);
         }
         match response.response.and_then(|response| response.response) {
             Some(Response::AwaitConverged(done)) => {
@@ -280,7 +283,8 @@ impl Gateway {
         writes: &RangeWrites<'_>,
         deadline: Instant,
     ) -> Result<Revision, GatewayError> {
-        self.advance_for_session(&awaited.session, writes.range.id);
+        self.causality
+            .advance_for_session(&awaited.session, writes.range.id);
         loop {
             let (missing, revision) = self.missing_writes(awaited.keyspace, writes)?;
             if missing.is_empty() {
@@ -290,7 +294,7 @@ impl Gateway {
             if retry_at >= deadline {
                 return Err(GatewayError::NotConverged {
                     lacking: vec![MissingWrites {
-                        node: self.node_id(),
+                        node: self.node.node_id(),
                         range: writes.range.id,
                         description: missing,
                     }],
@@ -310,13 +314,13 @@ impl Gateway {
         if keyspace.options.mode == Mode::Eventual {
             let missing = match key {
                 Some(key) => self
-                    .eventual()
+                    .eventual_store
                     .missing_dots_of_key(range, key, &seen.dots)?,
-                None => self.eventual().missing_dots(range, &seen.dots)?,
+                None => self.eventual_store.missing_dots(range, &seen.dots)?,
             };
             return Ok((describe_missing(&missing), Revision::ZERO));
         }
-        let Some(group) = self.node().group(range) else {
+        let Some(group) = self.node.group(range) else {
             return Ok(("has no replica yet".to_owned(), Revision::ZERO));
         };
         let missing: Dots = group.uncommitted(key, &seen.dots);

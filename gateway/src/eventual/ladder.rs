@@ -3,11 +3,10 @@
 
 use quorate_types::causal::Update;
 
-use crate::eventual::EventualWrite;
-use crate::gateway::Gateway;
+use crate::eventual::{EventualPath, EventualWrite};
 use crate::request::context::Context;
 
-impl Gateway {
+impl EventualPath {
     /// Whether this node runs a ladder itself although it has no replica of the range. Forwarding to a
     /// replica that has just become unreachable would use up the deadline and leave the outcome unknown.
     /// Updates of typed keys are still forwarded, because they need a replica's state. So are all writes during a
@@ -23,7 +22,7 @@ impl Gateway {
             | Update::Linked(_)
             | Update::Assigned(_) => false,
         };
-        let is_replica = write.key_ref.range.replicas.contains(&self.node_id());
+        let is_replica = write.key_ref.range.replicas.contains(&self.node.node_id());
         let is_ladder = !write.plan.strong.is_empty();
         // Coarse dots only tell which writes a replica needs, not which were seen. Checked last, because it
         // copies the session's dots.
@@ -32,7 +31,7 @@ impl Gateway {
             && is_ladder
             && !is_replica
             && !write.key_ref.range.lineage.is_changing()
-            && !self.node().is_disk_slow(self.node_id())
+            && !self.node.is_disk_slow(self.node.node_id())
             && context.forwarded.is_none()
             && has_exact_dots()
     }

@@ -1,48 +1,42 @@
 //! Requests to the eventual store: chooses the coordinator, builds the client's response, and encodes and
 //! decodes causal contexts. Storage, replication and merging are in `quorate_eventual`.
 
-mod batch;
-pub(crate) mod cache_scan;
 pub(crate) mod converge;
-mod delete_prefix;
-pub(crate) mod key_view;
 pub(crate) mod ladder;
 mod pages;
 pub(crate) mod raft_adapter;
 mod split_retries;
-pub(crate) mod typed;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
-use quorate_cluster::version::ONE_COPY_VERSION;
 use quorate_eventual::{
-    EventualError, Fallback, ReadRequest, ReadResult, WriteRequest, WriteResult, WriteRung,
+    EventualError, EventualNode, Fallback, ReadRequest, ReadResult, WriteRequest, WriteResult,
+    WriteRung,
 };
-use quorate_proto::changes;
 use quorate_proto::v1::{self, pipeline_request::Request};
-use quorate_types::causal::{Context as Seen, Dot, Dots, KeyState, Update};
-use quorate_types::limits::{CLOCK_OFFSET_MAX, RESPONSE_MAX_BYTES};
-use quorate_types::{
-    ConflictPolicy, Mode, NodeId, Operation, RangeId, ReadLevel, Revision, Timestamp, boxed_future,
-};
+use quorate_raft::RaftNode;
+use quorate_types::causal::{Dot, KeyState, Update};
+use quorate_types::limits::CLOCK_OFFSET_MAX;
+use quorate_types::{Mode, NodeId, ReadLevel, Revision, Timestamp};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
-use crate::request::consistency::{self, EventualPlan, WritePlan};
+use crate::causality::Causality;
+use crate::causality::session::{Session, Views, describe_missing};
+use crate::request::consistency::{self, EventualPlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-use crate::request::key::{KeyRef, keyspace, range_of};
+use crate::request::key::{KeyRef, range_of};
 use crate::request::receipt::as_micros;
 use crate::request::request_ids::{WriteId, request_id_to_wire};
 use crate::request::response::OperationResponse;
 use crate::request::session_token::SeenWrites as SessionSeen;
-use crate::request::validate;
+use crate::routing::Router;
 use crate::routing::coordinator::{ResendPolicy, adjust_for_lost_attempt};
 use crate::routing::coordinator_choice::Quorum;
-use crate::strong::session::{Session, Views, describe_missing};
 use crate::{metrics, planted_bugs};
 
 /// A write of the eventual store.
@@ -96,54 +90,27 @@ fn fallback_name(fallback: Option<Fallback>) -> String {
     fallback.map_or("", Fallback::as_str).to_owned()
 }
 
-impl Gateway {
-    /// The dots of a context that a client sent.
-    pub(crate) fn decode_context(
-        &self,
-        key_ref: &KeyRef<'_>,
-        sealed: Option<&Bytes>,
-    ) -> Result<Option<Dots>, GatewayError> {
-        let Some(sealed) = sealed else {
-            return Ok(None);
-        };
-        if sealed.is_empty() {
-            return Ok(Some(Dots::new()));
-        }
-        let seen = key_ref.with_binding(self.node().cluster(), |binding| {
-            Seen(sealed.clone()).open(binding)
-        });
-        Ok(Some(seen.map_err(EventualError::from)?))
-    }
+/// Reads and writes through the coordinators of the eventual store.
+pub(crate) struct EventualPath {
+    node: RaftNode,
+    eventual_store: EventualNode,
+    router: Arc<Router>,
+    causality: Arc<Causality>,
+}
 
-    /// The dot of a value that the reader of a context was shown, if the context records one.
-    pub(crate) fn shown_dot_of_context(&self, sealed: &Bytes) -> Option<Dot> {
-        let source = Seen(sealed.clone()).source(self.node().cluster().as_bytes());
-        source?.shown
-    }
-
-    /// Converts a read error. If the range has ended meanwhile, returns `RangeEnded`, so that the request is
-    /// retried on its successors.
-    pub(crate) fn convert_read_error(&self, error: EventualError, range: RangeId) -> GatewayError {
-        let is_final = matches!(
-            error,
-            EventualError::TooManyCopies(_)
-                | EventualError::Context(_)
-                | EventualError::Evaluate(_)
-                | EventualError::StaleDisk
-        );
-        if is_final || !self.has_ended(range) {
-            return error.into();
+impl EventualPath {
+    pub(crate) fn new(
+        node: RaftNode,
+        eventual_store: EventualNode,
+        router: Arc<Router>,
+        causality: Arc<Causality>,
+    ) -> EventualPath {
+        EventualPath {
+            node,
+            eventual_store,
+            router,
+            causality,
         }
-        GatewayError::RangeEnded {
-            range,
-            handle: None,
-        }
-    }
-
-    /// Whether a range has ended, according to the local replica or the catalog.
-    fn has_ended(&self, range: RangeId) -> bool {
-        let group = self.node().group(range);
-        group.is_some_and(|group| group.has_ended()) || self.node().catalog().has_ended(range)
     }
 
     fn eventual_receipt(
@@ -153,7 +120,7 @@ impl Gateway {
         (primaries, stand_ins): (&[NodeId], &[NodeId]),
         context: &Context,
     ) -> v1::Receipt {
-        let local_id = self.node_id();
+        let local_id = self.node.node_id();
         let role = if range.replicas.contains(&local_id) {
             v1::Role::Primary
         } else {
@@ -175,7 +142,7 @@ impl Gateway {
     }
 
     /// Writes one key in the eventual store.
-    pub(crate) async fn eventual_write<T: OperationResponse>(
+    pub(crate) async fn write<T: OperationResponse>(
         &self,
         write: &EventualWrite<'_>,
         context: &Context,
@@ -216,17 +183,26 @@ impl Gateway {
         let request = || request(request_id_to_wire(&write_id()));
         let is_local = self.runs_ladder_locally(write, context);
         let (range, quorum) = (key_ref.range, Quorum::for_write(write.plan));
-        let forward =
-            || self.forward_to_coordinator(range, context, quorum, resend_policy, lost, &request);
+        let forward = || {
+            self.router.forward_to_coordinator(
+                range,
+                context,
+                quorum,
+                resend_policy,
+                lost,
+                &request,
+            )
+        };
         if !is_local && let Some(done) = forward().await? {
             return Ok(done);
         }
-        let seen = self.decode_context(key_ref, write.context)?;
+        let seen = self.causality.decode_context(key_ref, write.context)?;
         let shown = write
             .context
-            .and_then(|sealed| self.shown_dot_of_context(sealed));
-        self.advance_for_session(&write.session, key_ref.range.id);
-        let now = self.node().value_timestamp();
+            .and_then(|sealed| self.causality.shown_dot_of_context(sealed));
+        self.causality
+            .advance_for_session(&write.session, key_ref.range.id);
+        let now = self.node.value_timestamp();
         let expiry = (write.ttl > 0).then(|| Timestamp(now.0.saturating_add(write.ttl)));
         let mut deadline = context.arrived;
         let mut until = |budget: Option<Duration>| {
@@ -286,11 +262,11 @@ impl Gateway {
 
     /// The earliest and the latest time that the slowest clock can have shown when this node's showed `time`.
     fn on_slowest_clock(&self, time: Timestamp) -> (Timestamp, Timestamp) {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let offsets = catalog
             .nodes()
             .iter()
-            .filter_map(|node| self.node().peer_clock_offset(node.id));
+            .filter_map(|node| self.node.peer_clock_offset(node.id));
         let (lower, upper) = offsets.fold((0, 0), |(lower, upper), it| {
             (it.lower.min(lower), it.upper.min(upper))
         });
@@ -310,21 +286,21 @@ impl Gateway {
         let bytes = request.key.len() + request.update.value_bytes();
         // An overlay copies a key's committed value to the WAL, even to remove a part of it.
         let seeds_overlay = || {
-            let catalog = self.node().catalog();
+            let catalog = self.node.catalog();
             let mode = catalog.range(request.range).map(|(it, _)| it.options.mode);
             request.strong.is_empty()
                 && mode == Some(Mode::Mixed)
                 && request.update != Update::Delete
         };
         if quorate_raft::update_adds_data(&request.update) || seeds_overlay() {
-            self.node()
+            self.node
                 .admit_data(request.range, bytes, context.deadline)
                 .await?;
         }
         if !request.strong.is_empty() {
             return Ok(());
         }
-        let throttled = self.node().throttle_write(bytes, context.deadline).await;
+        let throttled = self.node.throttle_write(bytes, context.deadline).await;
         throttled.map_err(|full| GatewayError::memory_full(full.limit_bytes))
     }
 
@@ -355,14 +331,16 @@ impl Gateway {
         receipt.replayed = done.replayed;
         receipt.tentative = done.is_tentative;
         receipt.fallback = fallback_name(done.fallback);
-        let siblings = self.count_siblings(key_ref.keyspace, &done.state);
+        let siblings = self.causality.count_siblings(key_ref.keyspace, &done.state);
         receipt.siblings = u32::try_from(siblings).unwrap_or(u32::MAX);
         if !key_ref.keyspace.options.conflict.is_typed() && siblings > 0 {
             metrics::record_conflict_created(key_ref.keyspace);
         }
-        let source = self.context_source(done.range, done.state.live());
-        receipt.context = self.seal_context(key_ref, &planted_bugs::context(&done.state), source);
-        let group = self.node().group(done.range);
+        let source = self.causality.context_source(done.range, done.state.live());
+        receipt.context =
+            self.causality
+                .seal_context(key_ref, &planted_bugs::context(&done.state), source);
+        let group = self.node.group(done.range);
         if let Some(group) = &group {
             group.count_request(Some(&key_ref.key));
         }
@@ -383,18 +361,6 @@ impl Gateway {
         })
     }
 
-    /// The number of siblings that a read reports. Elements of a set, amounts of a counter and expired
-    /// values are not siblings.
-    pub(crate) fn count_siblings(&self, keyspace: &KeyspaceView, state: &KeyState) -> usize {
-        let policy = keyspace.options.conflict;
-        let is_conflict_free = matches!(policy, ConflictPolicy::Counter | ConflictPolicy::Set);
-        if is_conflict_free || state.live().len() <= 1 {
-            return 0;
-        }
-        let reading = quorate_types::causal::evaluate(policy, state, self.node().expiry_clock());
-        reading.map_or(0, |reading| reading.siblings().saturating_sub(1))
-    }
-
     fn eventual_key_ref<'a>(
         keyspace: &'a KeyspaceView,
         user_key: &'a Bytes,
@@ -410,7 +376,7 @@ impl Gateway {
     }
 
     /// Puts a key in the eventual store.
-    pub(crate) async fn eventual_put(
+    pub(crate) async fn put(
         &self,
         keyspace: &KeyspaceView,
         plan: &EventualPlan,
@@ -420,12 +386,16 @@ impl Gateway {
     ) -> Result<v1::PutResponse, GatewayError> {
         let write = EventualWrite {
             key_ref: Self::eventual_key_ref(keyspace, &request.key, &context)?,
-            session: self.session(keyspace, request.consistency.as_ref())?,
+            session: self
+                .causality
+                .session(keyspace, request.consistency.as_ref())?,
             plan,
             update: Update::Put(request.value.clone()),
             context: request.context.as_ref(),
             ttl,
-            request_id: self.resolve_write_id(request.request_id.as_ref())?,
+            request_id: self
+                .causality
+                .resolve_write_id(request.request_id.as_ref())?,
             is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
         let resend = |request_id| {
@@ -441,11 +411,11 @@ impl Gateway {
                 dot: written.dot,
             })
         };
-        self.eventual_write(&write, &context, resend, respond).await
+        self.write(&write, &context, resend, respond).await
     }
 
     /// Deletes a key in the eventual store.
-    pub(crate) async fn eventual_delete(
+    pub(crate) async fn delete(
         &self,
         keyspace: &KeyspaceView,
         plan: &EventualPlan,
@@ -454,12 +424,16 @@ impl Gateway {
     ) -> Result<v1::DeleteResponse, GatewayError> {
         let write = EventualWrite {
             key_ref: Self::eventual_key_ref(keyspace, &request.key, &context)?,
-            session: self.session(keyspace, request.consistency.as_ref())?,
+            session: self
+                .causality
+                .session(keyspace, request.consistency.as_ref())?,
             plan,
             update: Update::Delete,
             context: request.context.as_ref(),
             ttl: 0,
-            request_id: self.resolve_write_id(request.request_id.as_ref())?,
+            request_id: self
+                .causality
+                .resolve_write_id(request.request_id.as_ref())?,
             is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
         let resend = |request_id| {
@@ -477,57 +451,31 @@ impl Gateway {
                 ..v1::DeleteResponse::default()
             })
         };
-        self.eventual_write(&write, &context, resend, respond).await
+        self.write(&write, &context, resend, respond).await
     }
 
-    /// Changes a counter, set or map.
-    ///
-    /// # Errors
-    ///
-    /// See [`GatewayError`]; the outcome is unknown only where the error says so.
-    #[boxed_future]
+    /// Changes a counter, set or map in the eventual store.
     pub(crate) async fn update(
         &self,
-        request: v1::UpdateRequest,
+        keyspace: &KeyspaceView,
+        plan: &EventualPlan,
+        update: Update,
+        ttl: u64,
+        request: &v1::UpdateRequest,
         context: Context,
     ) -> Result<v1::UpdateResponse, GatewayError> {
-        let catalog = self.node().catalog();
-        let keyspace = keyspace(&catalog, &request.keyspace)?;
-        validate::key("key", &request.key, &keyspace.options)?;
-        let update = changes::from_wire(request.change.as_ref())?;
-        let consistency = request.consistency.as_ref();
-        let mode = keyspace.options.mode;
-        let plan = consistency::write_plan(&keyspace.name, mode, Operation::Write, consistency)?;
-        let ttl = typed::update_ttl(request.ttl_ms, &keyspace.options, &catalog)?;
-        let plan = match plan {
-            WritePlan::Eventual(plan) => plan,
-            WritePlan::Strong(_)
-                if mode == Mode::Mixed && catalog.cluster_version() >= ONE_COPY_VERSION =>
-            {
-                return self
-                    .linearizable_update(keyspace, &request, ttl, context)
-                    .await;
-            }
-            // Older nodes can only commit the deltas of an eventual write.
-            WritePlan::Strong(budget) if mode == Mode::Mixed => EventualPlan {
-                strong: vec![budget],
-                rungs: Vec::new(),
-            },
-            WritePlan::Strong(_) => {
-                return Err(GatewayError::NotImplemented {
-                    what: "updating a counter, set or map in a strong keyspace".to_owned(),
-                    alternative: "use a keyspace in mixed or eventual mode",
-                });
-            }
-        };
         let write = EventualWrite {
             key_ref: Self::eventual_key_ref(keyspace, &request.key, &context)?,
-            session: self.session(keyspace, request.consistency.as_ref())?,
-            plan: &plan,
+            session: self
+                .causality
+                .session(keyspace, request.consistency.as_ref())?,
+            plan,
             update,
             context: request.context.as_ref(),
             ttl,
-            request_id: self.resolve_write_id(request.request_id.as_ref())?,
+            request_id: self
+                .causality
+                .resolve_write_id(request.request_id.as_ref())?,
             is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
         let resend = |request_id| {
@@ -538,29 +486,18 @@ impl Gateway {
         };
         let respond = |written: EventualWriteResult| {
             Ok(v1::UpdateResponse {
-                typed: self.resulting_typed_value(keyspace, &written.state)?,
+                typed: self
+                    .causality
+                    .resulting_typed_value(keyspace, &written.state)?,
                 receipt: Some(written.receipt),
                 dot: written.dot,
             })
         };
-        self.eventual_write(&write, &context, resend, respond).await
-    }
-
-    /// The resulting value of a typed key, as far as its coordinator knows.
-    pub(crate) fn resulting_typed_value(
-        &self,
-        keyspace: &KeyspaceView,
-        state: &KeyState,
-    ) -> Result<Option<v1::TypedValue>, GatewayError> {
-        let policy = keyspace.options.conflict;
-        let reading = quorate_types::causal::evaluate(policy, state, self.node().expiry_clock());
-        let typed = typed::value(&reading.map_err(EventualError::from)?);
-        // The write has succeeded, and a key that exceeds a message must not make it look failed.
-        Ok(typed.filter(|typed| prost::Message::encoded_len(typed) <= RESPONSE_MAX_BYTES))
+        self.write(&write, &context, resend, respond).await
     }
 
     /// Reads one key in the eventual store.
-    pub(crate) async fn eventual_get(
+    pub(crate) async fn get(
         &self,
         key_ref: &KeyRef<'_>,
         read: &Views<'_>,
@@ -574,12 +511,14 @@ impl Gateway {
             is_write: false,
         };
         if let Some(response) = self
+            .router
             .forward_read(key_ref.range, context, quorum, request)
             .await?
         {
             return Ok(response);
         }
-        self.advance_for_session(read.session, key_ref.range.id);
+        self.causality
+            .advance_for_session(read.session, key_ref.range.id);
         let request = ReadRequest {
             range: key_ref.range.id,
             key: key_ref.key.clone(),
@@ -590,8 +529,8 @@ impl Gateway {
                 .eventual_requirement(key_ref.range.id, context.deadline),
             deadline: context.deadline,
         };
-        let done = self.eventual().read(request).await;
-        let done = done.map_err(|error| self.convert_read_error(error, key_ref.range.id))?;
+        let done = self.eventual_store.read(request).await;
+        let done = done.map_err(|error| self.router.convert_read_error(error, key_ref.range.id))?;
         self.eventual_get_response(key_ref, read, &done, context)
     }
 
@@ -602,13 +541,17 @@ impl Gateway {
         done: &ReadResult,
         context: &Context,
     ) -> Result<v1::GetResponse, GatewayError> {
-        let mut view = self.key_view(key_ref, &done.state)?;
-        let source = self.context_source(key_ref.range.id, done.state.live());
-        view.context = self.seal_context(key_ref, &planted_bugs::context(&done.state), source);
+        let mut view = self.causality.key_view(key_ref, &done.state)?;
+        let source = self
+            .causality
+            .context_source(key_ref.range.id, done.state.live());
+        view.context =
+            self.causality
+                .seal_context(key_ref, &planted_bugs::context(&done.state), source);
         let rung = consistency::read_rung_to_wire(read.level);
         let holders = (&done.tally.primaries[..], &done.tally.stand_ins[..]);
         let mut receipt = self.eventual_receipt(key_ref.range, rung, holders, context);
-        let group = self.node().group(key_ref.range.id);
+        let group = self.node.group(key_ref.range.id);
         if let Some(group) = &group {
             group.count_request(Some(&key_ref.key));
         }
@@ -619,7 +562,7 @@ impl Gateway {
         receipt.fallback = fallback_name(done.fallback);
         receipt.session_missing = describe_missing(&done.missing);
         receipt.visible_after_us = done.visible_after.map(as_micros);
-        receipt.tentative = self.is_tentative(key_ref, &done.state)?;
+        receipt.tentative = self.causality.is_tentative(key_ref, &done.state)?;
         let mut response = view.into_get_response(receipt)?;
         if response
             .receipt

@@ -7,18 +7,19 @@ use quorate_proto::v1;
 use quorate_types::Copies;
 use quorate_types::causal::KeyState;
 
-use super::{fallback_name, typed};
-use crate::gateway::Gateway;
+use super::fallback_name;
+use crate::causality::session::describe_missing;
+use crate::causality::typed;
+use crate::eventual::EventualPath;
 use crate::request::consistency;
 use crate::request::errors::GatewayError;
 use crate::request::receipt::as_micros;
 use crate::request::session_token::SeenWrites as SessionSeen;
 use crate::strong::range_page::{Bounds, MORE, PageLimit, Scan};
-use crate::strong::session::describe_missing;
 
-impl Gateway {
+impl EventualPath {
     /// Reads one page of one range in the eventual store. Pages with only deleted keys are skipped.
-    pub(crate) async fn eventual_page(
+    pub(crate) async fn page(
         &self,
         scan: &Scan<'_>,
         range: &RangeView,
@@ -27,14 +28,14 @@ impl Gateway {
         limit: PageLimit,
     ) -> Result<v1::ScanResponse, GatewayError> {
         let mut keys = scan.interval(range, bounds);
-        self.advance_for_session(scan.session, range.id);
+        self.causality.advance_for_session(scan.session, range.id);
         loop {
             let page = quorate_eventual::ScanRequest {
                 reverse: bounds.reverse,
                 ..scan.eventual_request(range, keys.clone(), copies, limit)
             };
-            let done = self.eventual().scan(page).await;
-            let done = done.map_err(|error| self.convert_read_error(error, range.id))?;
+            let done = self.eventual_store.scan(page).await;
+            let done = done.map_err(|error| self.router.convert_read_error(error, range.id))?;
             let mut entries = Vec::with_capacity(done.rows.len());
             for (key, state) in &done.rows {
                 entries.extend(self.eventual_row(scan, key, state)?);
@@ -52,7 +53,7 @@ impl Gateway {
                 }
                 continue;
             }
-            let mut receipt = self.eventual_page_receipt(scan, range, &done);
+            let mut receipt = self.page_receipt(scan, range, &done);
             receipt.siblings = entries.iter().map(|row| row.siblings).sum();
             return Ok(v1::ScanResponse {
                 entries,
@@ -82,7 +83,7 @@ impl Gateway {
             return Err(GatewayError::internal("failed to decode a stored key"));
         };
         let reading =
-            quorate_types::causal::evaluate(options.conflict, state, self.node().expiry_clock());
+            quorate_types::causal::evaluate(options.conflict, state, self.node.expiry_clock());
         let reading = reading.map_err(EventualError::from)?;
         let mut row = typed::values(&user_key, &reading).into_iter().next();
         if let Some(row) = &mut row {
@@ -105,7 +106,7 @@ impl Gateway {
     }
 
     /// The receipt of a page from the eventual store.
-    pub(crate) fn eventual_page_receipt(
+    pub(crate) fn page_receipt(
         &self,
         scan: &Scan<'_>,
         range: &RangeView,
@@ -114,7 +115,7 @@ impl Gateway {
         let rung = consistency::read_rung_to_wire(scan.level);
         let holders = (&done.replicas[..], &[][..]);
         let seen = || SessionSeen::from_context(&done.context);
-        let group = self.node().group(range.id);
+        let group = self.node.group(range.id);
         v1::Receipt {
             session_token: scan.session.token_after(range.id, seen, group.as_deref()),
             tentative: done.tentative,

@@ -8,13 +8,13 @@ use quorate_eventual::{EventualError, WriteRequest, WriteResult};
 use quorate_types::Effect;
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
+use crate::eventual::EventualPath;
 use crate::request::context::Context;
 
 /// Pause before a write is retried on a successor range.
 const SUCCESSOR_RETRY_PAUSE: Duration = Duration::from_millis(5);
 
-impl Gateway {
+impl EventualPath {
     /// Writes, and retries if the range is split or merged meanwhile.
     pub(crate) async fn write_through_splits(
         &self,
@@ -24,11 +24,11 @@ impl Gateway {
         // The error of an attempt that a range may have accepted before it ended.
         let mut lost: Option<EventualError> = None;
         loop {
-            let error = match self.eventual().write(request).await {
+            let error = match self.eventual_store.write(request).await {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
-            let catalog = self.node().catalog();
+            let catalog = self.node.catalog();
             // Another coordinator would duplicate a write that is stored here, so wait until its new range opens.
             let is_opening = lost.is_some()
                 && matches!(error, EventualError::Filling(_) | EventualError::NoRange(_));
@@ -60,7 +60,7 @@ impl Gateway {
         let is_changing = lineage.is_some_and(|lineage| lineage.is_changing());
         let is_transient = match error {
             // The range is a successor that is not open on this node yet.
-            EventualError::Filling(_) => is_new || self.eventual().is_copying(request.range),
+            EventualError::Filling(_) => is_new || self.eventual_store.is_copying(request.range),
             // A range's table ends shortly before this node's routing reflects that.
             EventualError::NoRange(_) => is_changing,
             // Nodes switch to the successors at different times, and refuse copies for the other range. The
@@ -73,6 +73,6 @@ impl Gateway {
             }
             _ => false,
         };
-        is_transient || self.has_ended(request.range)
+        is_transient || self.router.has_ended(request.range)
     }
 }

@@ -12,32 +12,27 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use prost::Message;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
-use quorate_cluster::version::QUERIES_VERSION;
-use quorate_proto::internal::{KeySpan, KeySpans};
+use quorate_proto::internal::KeySpans;
 use quorate_proto::query::{summary_from_wire, summary_to_wire, term_from_wire, term_to_wire};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::Group;
 use quorate_types::limits::AGGREGATE_EXPRESSIONS_MAX;
 use quorate_types::query::{Expression, Row, Summary, Term};
-use quorate_types::{KeyInterval, ReadLevel, Revision, boxed_future, keyspace_interval};
+use quorate_types::{KeyInterval, ReadLevel, Revision, keyspace_interval};
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::forwarded_range;
-use crate::gateway::Gateway;
+use crate::query::Queries;
 use crate::request::budget::{PageBudget, field_bytes};
 use crate::request::context::{Context, Forwarded};
 use crate::request::errors::GatewayError;
-use crate::request::key::keyspace;
 use crate::request::opaque::Kind;
 use crate::request::page_token::{Fingerprint, PageToken};
-use crate::request::response::OperationResponse;
-use crate::request::secret_marks::has_secrets_between;
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::AttemptError;
-use crate::strong::page_level::EarlierPages;
+use crate::scan::page_level::EarlierPages;
+use crate::scan::{merge_receipts, ranges_within};
 use crate::strong::range_page::{Bounds, PageLimit, Scan};
-use crate::strong::scan::{bounds_of, merge_receipts, ranges_within};
 
 /// Maximum number of pieces in one page. A piece is a span of keys within one range.
 const PIECES_MAX: usize = 8;
@@ -56,13 +51,15 @@ const TERM_MAX_BYTES: usize = 4 << 10;
 const LARGE_VALUE_BYTES: usize = 64 << 10;
 
 /// The expressions that are evaluated for each key.
-struct Aggregation {
+pub(crate) struct Aggregation {
     group_by: Vec<Expression>,
     summarize: Vec<Expression>,
 }
 
 impl Aggregation {
-    fn from_request(request: &v1::AggregateRequest) -> Result<Aggregation, GatewayError> {
+    pub(crate) fn from_request(
+        request: &v1::AggregateRequest,
+    ) -> Result<Aggregation, GatewayError> {
         if request.group_by.len() + request.summarize.len() > AGGREGATE_EXPRESSIONS_MAX {
             let problem = format!(
                 "more than {AGGREGATE_EXPRESSIONS_MAX} expressions, including those in group_by"
@@ -82,7 +79,7 @@ impl Aggregation {
         })
     }
 
-    fn reads_values(&self) -> bool {
+    pub(crate) fn reads_values(&self) -> bool {
         let mut all = self.group_by.iter().chain(&self.summarize);
         all.any(Expression::reads_values)
     }
@@ -247,78 +244,9 @@ fn bounds_of_piece(keyspace: &KeyspaceView, piece: &KeyInterval) -> Bounds {
     }
 }
 
-impl Gateway {
-    /// Returns one page of the aggregate over a prefix or an interval.
-    ///
-    /// # Errors
-    ///
-    /// As [`Gateway::scan`].
-    #[boxed_future]
-    pub(crate) async fn aggregate(
-        &self,
-        request: v1::AggregateRequest,
-        context: Context,
-    ) -> Result<v1::AggregateResponse, GatewayError> {
-        let catalog = self.node().catalog();
-        let keyspace = keyspace(&catalog, &request.keyspace)?;
-        if catalog.cluster_version() < QUERIES_VERSION && context.forwarded.is_none() {
-            return Err(GatewayError::NotImplemented {
-                what: "aggregation".to_owned(),
-                alternative: "run `quorate upgrade finish` to enable it",
-            });
-        }
-        let aggregation = &Aggregation::from_request(&request)?;
-        let bounds = &bounds_of([&request.prefix, &request.start, &request.end], keyspace)?;
-        if aggregation.reads_values()
-            && has_secrets_between(&keyspace.options, &bounds.start, &bounds.end)
-        {
-            let problem =
-                "covers secrets, whose values replicas cannot read; exclude them, or use a scan";
-            return Err(GatewayError::field("prefix", problem));
-        }
-        let fingerprint = fingerprint_of(&request, keyspace);
-        let (spans, earlier) = self.remaining_spans(keyspace, &request.page_token, fingerprint)?;
-        let revisions = (Revision(request.at_revision), earlier.at);
-        let (plan, session, at) =
-            self.plan_paged_read(keyspace, &request.consistency, revisions)?;
-        let (session, spans) = (&session, &spans);
-        let plan = &plan;
-        let mut page = self
-            .run_ladder(plan, &context, |rung, context| async move {
-                let scan = Scan {
-                    keyspace,
-                    keys_only: !aggregation.reads_values(),
-                    level: earlier.level(plan, rung.level),
-                    session,
-                    context,
-                };
-                if let Some(range) = forwarded_range(&scan)? {
-                    return self
-                        .aggregate_piece(&scan, aggregation, (range, bounds.clone()), at)
-                        .await;
-                }
-                let (mut page, left) = self
-                    .aggregate_page(&scan, aggregation, (bounds, spans), at)
-                    .await?;
-                let spans: Vec<KeySpan> = left.into_iter().map(KeySpan::from).collect();
-                if !spans.is_empty() {
-                    let token = PageToken {
-                        fingerprint,
-                        at: Revision(page.at_revision),
-                        bucket: earlier.next_rung(plan, rung.level),
-                        key: KeySpans { spans }.encode_to_vec().into(),
-                    };
-                    page.next_page_token = token.encode(Kind::Aggregate, self.cluster());
-                }
-                Ok(page)
-            })
-            .await?;
-        earlier.correct_receipt(page.receipt(), plan, Revision(request.at_revision));
-        Ok(page)
-    }
-
+impl Queries {
     /// The encoded key spans that remain to be read, and the snapshot revision of the earlier pages.
-    fn remaining_spans(
+    pub(crate) fn remaining_spans(
         &self,
         keyspace: &KeyspaceView,
         sealed: &Bytes,
@@ -330,7 +258,7 @@ impl Gateway {
                 EarlierPages::default(),
             ));
         }
-        let token = PageToken::decode(Kind::Aggregate, self.cluster(), fingerprint, sealed)?;
+        let token = PageToken::decode(Kind::Aggregate, self.cluster, fingerprint, sealed)?;
         let earlier = EarlierPages::from(&token);
         let problem = "malformed token";
         let left = KeySpans::decode(token.key).map_err(|_| GatewayError::PageToken { problem })?;
@@ -341,7 +269,7 @@ impl Gateway {
     }
 
     /// Computes one page, and returns it with the remaining spans.
-    async fn aggregate_page(
+    pub(crate) async fn aggregate_page(
         &self,
         scan: &Scan<'_>,
         aggregation: &Aggregation,
@@ -390,7 +318,7 @@ impl Gateway {
     }
 
     /// Aggregates the first keys of one range within `bounds`. The token is the user key to resume from.
-    async fn aggregate_piece(
+    pub(crate) async fn aggregate_piece(
         &self,
         scan: &Scan<'_>,
         aggregation: &Aggregation,
@@ -423,7 +351,7 @@ impl Gateway {
                 ..v1::AggregateRequest::default()
             })
         };
-        self.route(&route, serve_local, request).await
+        self.router.route(&route, serve_local, request).await
     }
 
     async fn aggregate_piece_locally(
@@ -435,7 +363,7 @@ impl Gateway {
     ) -> Result<v1::AggregateResponse, GatewayError> {
         // Mark the request as forwarded, so that no committed row is read from another replica.
         let forwarded = Some(Forwarded {
-            from: self.node_id(),
+            from: self.node.node_id(),
             range: range.id,
             sent_at: None,
         });
@@ -450,6 +378,7 @@ impl Gateway {
         let (mut keys, mut receipts) = (0, Vec::new());
         loop {
             let page = self
+                .scanner
                 .range_page(scan, range, &bounds, at, STEP_LIMIT)
                 .await?;
             at = Some(Revision(page.at_revision)).filter(|at| !at.is_none());
@@ -494,7 +423,7 @@ impl Gateway {
 }
 
 /// Hashes the parameters that must be the same on every page.
-fn fingerprint_of(request: &v1::AggregateRequest, keyspace: &KeyspaceView) -> u64 {
+pub(crate) fn fingerprint_of(request: &v1::AggregateRequest, keyspace: &KeyspaceView) -> u64 {
     let invariant_fields = v1::AggregateRequest {
         page_token: Bytes::new(),
         consistency: None,

@@ -12,24 +12,19 @@ use quorate_proto::query::{span_from_wire, term_from_wire};
 use quorate_proto::v1;
 use quorate_types::limits::QUERY_SPANS_MAX;
 use quorate_types::query::{IndexPlace, TermSpan};
-use quorate_types::{RangeId, Revision, boxed_future};
+use quorate_types::{RangeId, Revision};
 
-use super::forwarded_range;
 use super::range_rows::Lookup;
-use crate::gateway::Gateway;
+use crate::query::Queries;
 use crate::request::budget::{PageBudget, field_bytes};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-use crate::request::key::keyspace;
-use crate::request::page_token::{Fingerprint, PageToken};
-use crate::request::response::OperationResponse;
-use crate::request::validate;
-use crate::strong::page_level::EarlierPages;
+use crate::request::page_token::Fingerprint;
+use crate::routing::RANGE_CONCURRENCY_MAX;
+use crate::scan::page_level::EarlierPages;
+use crate::scan::surplus::{Surplus, beyond_page};
+use crate::scan::{merge_receipts, ranges_within, row_bytes};
 use crate::strong::range_page::{PageLimit, Scan};
-use crate::strong::scan::{
-    RANGE_CONCURRENCY_MAX, bounds_of, merge_receipts, ranges_within, row_bytes,
-};
-use crate::strong::surplus::{Surplus, beyond_page};
 
 /// Maximum number of follow-up fetches for one page, after every range was asked once.
 const REFETCHES_MAX: usize = 32;
@@ -82,85 +77,10 @@ fn drop_values_beyond(sources: &mut [Source], page_bytes: usize) {
     }
 }
 
-impl Gateway {
-    /// Reads a page of the keys that an index lists under the requested terms.
-    ///
-    /// # Errors
-    ///
-    /// `INDEX_NOT_FOUND`, `INDEX_BUILDING`; else as [`Gateway::scan`].
-    #[boxed_future]
-    pub(crate) async fn query(
-        &self,
-        request: v1::QueryRequest,
-        context: Context,
-    ) -> Result<v1::QueryResponse, GatewayError> {
-        let mut catalog = self.node().catalog();
-        if ready_index(keyspace(&catalog, &request.keyspace)?, &request, &context).is_err() {
-            catalog = self.newest_or_local_catalog(context.deadline).await;
-        }
-        let keyspace = keyspace(&catalog, &request.keyspace)?;
-        let index = ready_index(keyspace, &request, &context)?;
-        self.query_index(keyspace, index, &request, context).await
-    }
-
-    /// Like `query`, for an index in any state.
-    #[boxed_future]
-    pub(crate) async fn query_index(
-        &self,
-        keyspace: &KeyspaceView,
-        index: &IndexView,
-        request: &v1::QueryRequest,
-        context: Context,
-    ) -> Result<v1::QueryResponse, GatewayError> {
-        let (rows, bytes) = validate::page(request.limit, request.bytes_max)?;
-        let limit = PageLimit { rows, bytes };
-        let bounds = bounds_of([&request.prefix, &request.start, &request.end], keyspace)?;
-        let spans = super::lowercase::fold_terms(spans_of(request)?, &index.descriptor.on);
-        let lookup = &Lookup::new(index, spans, bounds, request.first_values);
-        let fingerprint = fingerprint_of(request, keyspace, index);
-        let (from, earlier) = self.start_position(request, fingerprint, &context).await?;
-        let revisions = (Revision(request.at_revision), earlier.at);
-        let (plan, session, at) =
-            self.plan_paged_read(keyspace, &request.consistency, revisions)?;
-        let (session, from) = (&session, &from);
-        let plan = &plan;
-        let mut page = self
-            .run_ladder(plan, &context, |rung, context| async move {
-                let scan = Scan {
-                    keyspace,
-                    keys_only: request.keys_only,
-                    level: earlier.level(plan, rung.level),
-                    session,
-                    context,
-                };
-                if let Some(range) = forwarded_range(&scan)? {
-                    return self
-                        .range_rows(&scan, lookup, range, (from, at), limit)
-                        .await;
-                }
-                let (mut page, next) = self
-                    .merge_range_rows(&scan, lookup, (from, at), limit)
-                    .await?;
-                if let Some(next) = next {
-                    let token = PageToken {
-                        fingerprint,
-                        at: Revision(page.at_revision),
-                        bucket: earlier.next_rung(plan, rung.level),
-                        key: next.encode(),
-                    };
-                    let encoded = self.encode_query_token(request, token, scan.context.deadline);
-                    page.next_page_token = encoded.await?;
-                }
-                Ok(page)
-            })
-            .await?;
-        earlier.correct_receipt(page.receipt(), plan, Revision(request.at_revision));
-        Ok(page)
-    }
-
+impl Queries {
     /// The start position of a page, and the snapshot revision of the earlier pages. Between gateways, the
     /// token is only the position.
-    async fn start_position(
+    pub(crate) async fn start_position(
         &self,
         request: &v1::QueryRequest,
         fingerprint: u64,
@@ -178,7 +98,7 @@ impl Gateway {
     }
 
     /// Merges the rows of all ranges from a position, and returns the position to resume from.
-    async fn merge_range_rows(
+    pub(crate) async fn merge_range_rows(
         &self,
         scan: &Scan<'_>,
         lookup: &Lookup<'_>,
@@ -251,7 +171,7 @@ impl Gateway {
 }
 
 /// The requested index, if it is ready for queries.
-fn ready_index<'a>(
+pub(crate) fn ready_index<'a>(
     keyspace: &'a KeyspaceView,
     request: &v1::QueryRequest,
     context: &Context,
@@ -274,7 +194,7 @@ fn ready_index<'a>(
     }
 }
 
-fn spans_of(request: &v1::QueryRequest) -> Result<Vec<TermSpan>, GatewayError> {
+pub(crate) fn spans_of(request: &v1::QueryRequest) -> Result<Vec<TermSpan>, GatewayError> {
     if request.terms.len() > QUERY_SPANS_MAX {
         let problem = format!(
             "{} spans exceed the limit of {QUERY_SPANS_MAX}",
@@ -290,7 +210,11 @@ fn spans_of(request: &v1::QueryRequest) -> Result<Vec<TermSpan>, GatewayError> {
 }
 
 /// Hashes the parameters that must be the same on every page.
-fn fingerprint_of(request: &v1::QueryRequest, keyspace: &KeyspaceView, index: &IndexView) -> u64 {
+pub(crate) fn fingerprint_of(
+    request: &v1::QueryRequest,
+    keyspace: &KeyspaceView,
+    index: &IndexView,
+) -> u64 {
     let fixed = v1::QueryRequest {
         limit: 0,
         bytes_max: 0,

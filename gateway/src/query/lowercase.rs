@@ -4,7 +4,7 @@ use quorate_types::query::{Term, TermSpan};
 
 /// Lowercases the single terms among `spans`, if the index on `expression` has no term with a capital letter.
 /// Ranges keep their bounds, because SQL relies on their bytewise meaning.
-pub(super) fn fold_terms(mut spans: Vec<TermSpan>, expression: &str) -> Vec<TermSpan> {
+pub(crate) fn fold_terms(mut spans: Vec<TermSpan>, expression: &str) -> Vec<TermSpan> {
     if is_lowercase(expression) {
         for span in spans.iter_mut().filter(|span| span.from == span.to) {
             if let Some(Term::Text(text)) = &mut span.from {

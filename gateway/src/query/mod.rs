@@ -1,23 +1,43 @@
 //! Queries over values, executed on the replicas: index lookups (`by_index`, and `range_rows` for one range),
 //! and aggregates (`aggregate`). Uniqueness checks for writes are in `strong::unique`.
 //!
-//! Levels and snapshots work as in scans (`strong::scan`).
+//! Levels and snapshots work as in scans (`scan`).
 
 pub(crate) mod aggregate;
 pub(crate) mod by_index;
-mod lowercase;
+pub(crate) mod lowercase;
 pub(crate) mod range_rows;
 mod token;
 
+use std::sync::Arc;
+
 use quorate_cluster::catalog::RangeView;
+use quorate_eventual::EventualNode;
+use quorate_raft::RaftNode;
 use quorate_types::{ReadLevel, Revision};
 
-use crate::gateway::Gateway;
+use crate::causality::Causality;
+use crate::eventual::EventualPath;
 use crate::request::errors::GatewayError;
+use crate::request::opaque::ClusterTag;
+use crate::routing::Router;
+use crate::scan::{Scanner, no_history};
+use crate::strong::StrongPath;
 use crate::strong::range_page::Scan;
-use crate::strong::scan::no_history;
 
-impl Gateway {
+/// Runs index lookups and aggregates on the replicas, and merges their results.
+pub(crate) struct Queries {
+    pub(crate) node: RaftNode,
+    pub(crate) eventual_store: EventualNode,
+    pub(crate) cluster: ClusterTag,
+    pub(crate) router: Arc<Router>,
+    pub(crate) causality: Arc<Causality>,
+    pub(crate) strong: Arc<StrongPath>,
+    pub(crate) eventual: Arc<EventualPath>,
+    pub(crate) scanner: Arc<Scanner>,
+}
+
+impl Queries {
     /// The revision at which all ranges are read; `None` if the only range chooses it, or if there is no
     /// snapshot.
     ///
@@ -37,14 +57,14 @@ impl Gateway {
             return Err(no_history(scan));
         }
         match at {
-            None if ranges.len() > 1 => self.snapshot(scan, ranges).await,
+            None if ranges.len() > 1 => self.scanner.snapshot(scan, ranges).await,
             chosen => Ok(chosen),
         }
     }
 }
 
 /// The target range, if the request was forwarded.
-fn forwarded_range<'a>(scan: &Scan<'a>) -> Result<Option<&'a RangeView>, GatewayError> {
+pub(crate) fn forwarded_range<'a>(scan: &Scan<'a>) -> Result<Option<&'a RangeView>, GatewayError> {
     let Some(range) = scan.context.forwarded.map(|forwarded| forwarded.range) else {
         return Ok(None);
     };

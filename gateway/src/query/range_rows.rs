@@ -19,17 +19,17 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::query::{IndexPlace, Term, TermSpan};
 use quorate_types::{Copies, KeyInterval, Revision};
 
-use crate::eventual::key_view::KeyView;
-use crate::gateway::Gateway;
+use crate::causality::key_view::KeyView;
+use crate::causality::session::Observed;
+use crate::query::Queries;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
 use crate::request::key::KeyRef;
 use crate::request::receipt;
 use crate::routing::leader::AttemptError;
+use crate::scan::row_bytes;
 use crate::strong::range_page::{Bounds, PageLimit, Scan};
 use crate::strong::read_point::ReadSnapshot;
-use crate::strong::scan::row_bytes;
-use crate::strong::session::Observed;
 
 /// Maximum number of entries that are processed without yielding to other requests.
 const STEP_ENTRIES: usize = 256;
@@ -48,7 +48,7 @@ pub(crate) struct Lookup<'a> {
 }
 
 impl<'a> Lookup<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         index: &'a IndexView,
         spans: Vec<TermSpan>,
         bounds: Bounds,
@@ -224,9 +224,9 @@ impl<'a> ResponseBuilder<'a> {
     }
 }
 
-impl Gateway {
+impl Queries {
     /// Reads one range's rows from a position, at `at` or else at a revision that the replica chooses.
-    pub(super) async fn range_rows(
+    pub(crate) async fn range_rows(
         &self,
         scan: &Scan<'_>,
         lookup: &Lookup<'_>,
@@ -237,7 +237,7 @@ impl Gateway {
         let builder = || ResponseBuilder::new(scan, lookup, range, from, limit);
 
         let serve_local = |group: Arc<Group>| async move {
-            let snapshot = self.await_page_snapshot(scan, &group, at).await?;
+            let snapshot = self.strong.await_page_snapshot(scan, &group, at).await?;
             let rows = self.committed_rows(builder(), &group, snapshot).await;
             rows.map_err(|error| match error {
                 GatewayError::IndexBuilding(_) => AttemptError::Retryable(error),
@@ -265,6 +265,7 @@ impl Gateway {
         };
         if let Some(copies) = scan.copies() {
             if let Some(page) = self
+                .router
                 .forward_page(range, &scan.context, copies, request)
                 .await?
             {
@@ -272,7 +273,8 @@ impl Gateway {
             }
             return Box::pin(self.eventual_rows(builder(), copies)).await;
         }
-        self.route(&scan.route_params(range, at), serve_local, request)
+        self.router
+            .route(&scan.route_params(range, at), serve_local, request)
             .await
     }
 
@@ -301,14 +303,14 @@ impl Gateway {
                 if let Some(version) = version.as_mut().filter(|_| lookup.first_values) {
                     version.causal = None;
                 }
-                self.version_view(key_ref, version)
+                self.causality.version_view(key_ref, version)
             })?;
             if has_more {
                 tokio::task::yield_now().await;
             }
         }
         let (level, context) = (scan.level, &scan.context);
-        let receipt = self.read_receipt(
+        let receipt = self.strong.read_receipt(
             scan.session,
             group,
             snapshot,
@@ -327,7 +329,7 @@ impl Gateway {
         copies: Copies,
     ) -> Result<v1::QueryResponse, GatewayError> {
         let (scan, range) = (builder.scan, builder.range);
-        let convert_error = |error| self.convert_read_error(error, range.id);
+        let convert_error = |error| self.router.convert_read_error(error, range.id);
         let mut receipts = Vec::new();
         while let Some(request) = builder.next_request(None) {
             let limit = PageLimit {
@@ -337,7 +339,7 @@ impl Gateway {
             let scan_request = scan.eventual_request(range, request.keys, copies, limit);
             let span = (&request.from, &request.end_term);
             let found = self
-                .eventual()
+                .eventual_store
                 .entries(&scan_request, request.index, span)
                 .await;
             let (mut found, fallback) = found.map_err(convert_error)?;
@@ -346,10 +348,13 @@ impl Gateway {
             keys.dedup();
             let mut states: BTreeMap<Bytes, KeyState> = BTreeMap::new();
             while !keys.is_empty() || receipts.is_empty() {
-                let done = self.eventual().scan_keys(&scan_request, keys.clone()).await;
+                let done = self
+                    .eventual_store
+                    .scan_keys(&scan_request, keys.clone())
+                    .await;
                 let mut done = done.map_err(convert_error)?;
                 done.fallback = done.fallback.or(fallback);
-                receipts.push(self.eventual_page_receipt(scan, range, &done));
+                receipts.push(self.eventual.page_receipt(scan, range, &done));
                 keys.retain(|key| done.resume.as_ref().is_some_and(|next| key >= next));
                 states.extend(done.rows);
                 if !keys.is_empty() && shorten_step(&mut found, &mut states) {
@@ -358,7 +363,7 @@ impl Gateway {
             }
             builder.add_entries((found, request.end_term), |key_ref| {
                 match states.get(&key_ref.key) {
-                    Some(state) => self.key_view(key_ref, state),
+                    Some(state) => self.causality.key_view(key_ref, state),
                     None => Ok(KeyView::default()),
                 }
             })?;
@@ -369,7 +374,7 @@ impl Gateway {
         let receipt = receipts.into_iter().reduce(receipt::merge);
         let receipt = v1::Receipt {
             session_token: tokens,
-            ..receipt.unwrap_or_else(|| crate::strong::scan::merge_receipts(scan, Vec::new()))
+            ..receipt.unwrap_or_else(|| crate::scan::merge_receipts(scan, Vec::new()))
         };
         Ok(builder.finish(None, receipt))
     }

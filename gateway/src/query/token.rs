@@ -11,36 +11,36 @@ use quorate_types::boxed_future;
 use quorate_types::query::IndexPlace;
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
+use crate::query::Queries;
 use crate::request::errors::GatewayError;
 use crate::request::opaque::{self, Kind};
 use crate::request::page_token::PageToken;
-use crate::strong::page_level::EarlierPages;
+use crate::scan::page_level::EarlierPages;
 
-impl Gateway {
+impl Queries {
     /// Encodes the token for the next page of `request`.
     ///
     /// # Errors
     ///
     /// `NO_MAJORITY` if the cluster has no key yet and the catalog cannot be changed.
     #[boxed_future]
-    pub(super) async fn encode_query_token(
+    pub(crate) async fn encode_query_token(
         &self,
         request: &v1::QueryRequest,
         mut token: PageToken,
         deadline: Instant,
     ) -> Result<Bytes, GatewayError> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let is_bounded =
             !(request.prefix.is_empty() && request.start.is_empty() && request.end.is_empty());
         if !is_bounded
             || !catalog.access().is_enabled()
             || catalog.cluster_version() < PRIVATE_POSITIONS_VERSION
         {
-            return Ok(token.encode(Kind::Query, self.cluster()));
+            return Ok(token.encode(Kind::Query, self.cluster));
         }
-        token.key = self.encrypt_position(&token.key, deadline).await?;
-        Ok(token.encode(Kind::EncryptedQuery, self.cluster()))
+        token.key = self.scanner.encrypt_position(&token.key, deadline).await?;
+        Ok(token.encode(Kind::EncryptedQuery, self.cluster))
     }
 
     /// Returns the position in a token, encrypted or not, and the snapshot revision of the earlier pages.
@@ -64,9 +64,9 @@ impl Gateway {
         } else {
             Kind::Query
         };
-        let mut token = PageToken::decode(kind, self.cluster(), fingerprint, sealed)?;
+        let mut token = PageToken::decode(kind, self.cluster, fingerprint, sealed)?;
         if is_encrypted {
-            token.key = self.decrypt_position(&token.key, deadline).await?;
+            token.key = self.scanner.decrypt_position(&token.key, deadline).await?;
         }
         let position = IndexPlace::decode(&token.key).ok_or_else(malformed)?;
         Ok((position, EarlierPages::from(&token)))

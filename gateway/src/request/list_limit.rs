@@ -126,7 +126,7 @@ impl Scanner {
         }
     }
 
-    fn scan(&mut self, chunk: &[u8]) -> Result<(), &'static str> {
+    pub(crate) fn scan(&mut self, chunk: &[u8]) -> Result<(), &'static str> {
         let start = self.received;
         self.received += chunk.len() as u64;
         while self.offset < self.received {

@@ -11,6 +11,7 @@ pub mod errors;
 pub mod fields;
 pub mod handler;
 pub mod key;
+pub(crate) mod ladder;
 pub(crate) mod lease;
 pub(crate) mod list_limit;
 pub(crate) mod opaque;

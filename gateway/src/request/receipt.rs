@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_eventual::Fallback;
 use quorate_proto::v1;
-use quorate_raft::Group;
+use quorate_raft::{Group, RaftNode};
 use quorate_types::{NodeId, Revision};
 use tokio::time::Instant;
 
@@ -125,6 +125,16 @@ pub fn merge(mut merged: v1::Receipt, other: v1::Receipt) -> v1::Receipt {
         nodes.dedup();
     }
     merged
+}
+
+/// Builds the receipt for a call served from this node's catalog at the given epoch.
+pub(crate) fn admin_receipt(node: &RaftNode, catalog_epoch: u64) -> v1::AdminReceipt {
+    let age = node.catalog_age();
+    v1::AdminReceipt {
+        node: node.node_id().0,
+        catalog_epoch,
+        catalog_age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+    }
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use quorate_raft::{DiskFull, ProposeError, ReadError};
 use quorate_types::{NodeId, ReadLevel};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
+use crate::routing::Router;
 use crate::routing::replica_order::{ReplicaOrder, Step};
 
 /// Maximum time that a request waits for an unreachable majority to return before it fails.
@@ -166,7 +166,7 @@ impl Policy {
 
 /// The state of one search.
 pub struct Search<'a> {
-    gateway: &'a Gateway,
+    router: &'a Router,
     range: &'a RangeView,
     policy: Policy,
     order: ReplicaOrder<'a>,
@@ -193,11 +193,11 @@ impl Search<'_> {
                         return None;
                     }
                     self.probe_leader();
-                    self.gateway
-                        .node()
+                    self.router
+                        .node
                         .pause_for_leader(self.range.id, pause, deadline)
                         .await;
-                    let first = self.gateway.first_choice(self.range, self.policy.prefer);
+                    let first = self.router.first_choice(self.range, self.policy.prefer);
                     self.order.hint(first);
                 }
             }
@@ -217,7 +217,7 @@ impl Search<'_> {
     /// Whether to skip an unreachable node in another region. If any replica will do, a partitioned region
     /// does not wait for the others, because a lower rung may serve the request.
     fn is_unreachable_remote(&self, node: NodeId) -> bool {
-        let local_node = self.gateway.node();
+        let local_node = &self.router.node;
         self.policy.prefer == Prefer::AnyReplica
             && !local_node.distances().round_trip_to(node).is_zero()
             && !local_node.is_routable(node)
@@ -226,7 +226,7 @@ impl Search<'_> {
     /// Whether a read skips `node` because its disk is slow and other replicas can serve the read. Such
     /// a replica may fall behind and make the read wait until its deadline.
     fn avoids_slow_disk(&self, node: NodeId) -> bool {
-        let local_node = self.gateway.node();
+        let local_node = &self.router.node;
         if self.policy.prefer == Prefer::Leader || !local_node.is_disk_slow(node) {
             return false;
         }
@@ -246,7 +246,7 @@ impl Search<'_> {
     /// After a round that found no leader, the local replica must not stay quiesced.
     fn probe_leader(&self) {
         if matches!(self.policy.prefer, Prefer::Leader | Prefer::Local)
-            && let Some(group) = self.gateway.node().group(self.range.id)
+            && let Some(group) = self.router.node.group(self.range.id)
         {
             group.probe_leader();
         }
@@ -255,7 +255,7 @@ impl Search<'_> {
     fn lacks_majority(&self) -> bool {
         let is_due = |deadline| Instant::now() >= deadline;
         self.policy.majority_deadline.is_some_and(is_due)
-            && !has_majority(self.range, &self.gateway.unreachable_replicas(self.range))
+            && !has_majority(self.range, &self.router.unreachable_replicas(self.range))
     }
 }
 
@@ -265,17 +265,17 @@ pub(crate) fn has_majority(range: &RangeView, missing: &[NodeId]) -> bool {
     voters - missing.len() > voters / 2
 }
 
-impl Gateway {
+impl Router {
     /// Begins a search for a replica of a range.
     pub fn search<'a>(&'a self, range: &'a RangeView, policy: Policy) -> Search<'a> {
         let first = self.first_choice(range, policy.prefer);
         let mut order = ReplicaOrder::new(&range.replicas, first);
-        let distances = self.node().distances();
+        let distances = self.node.distances();
         if distances.has_regions() {
             order.nearest_first(|node| distances.round_trip_to(node));
         }
         Search {
-            gateway: self,
+            router: self,
             range,
             policy,
             order,
@@ -284,8 +284,8 @@ impl Gateway {
     }
 
     fn first_choice(&self, range: &RangeView, prefer: Prefer) -> Option<NodeId> {
-        let group = self.node().group(range.id);
-        let distance = |node| self.node().distances().round_trip_to(node);
+        let group = self.node.group(range.id);
+        let distance = |node| self.node.distances().round_trip_to(node);
         match (prefer, group) {
             (Prefer::Follower, group) => {
                 // The first replica is normally the leader.
@@ -293,16 +293,16 @@ impl Gateway {
                     group.map_or(range.replicas.first().copied(), |replica| replica.leader());
                 let others = range.replicas.iter().copied();
                 let others = others.filter(|replica| {
-                    Some(*replica) != leader && self.node().peer_reachable(*replica)
+                    Some(*replica) != leader && self.node.peer_reachable(*replica)
                 });
                 others
-                    .min_by_key(|node| (*node != self.node_id(), distance(*node)))
+                    .min_by_key(|node| (*node != self.node.node_id(), distance(*node)))
                     .or(leader)
             }
-            (Prefer::Local | Prefer::AnyReplica, Some(_)) => Some(self.node_id()),
+            (Prefer::Local | Prefer::AnyReplica, Some(_)) => Some(self.node.node_id()),
             (Prefer::Leader, Some(group)) => group.leader(),
             (Prefer::Leader | Prefer::Local | Prefer::AnyReplica, None) => {
-                let is_reachable = |node: &&NodeId| self.node().peer_reachable(**node);
+                let is_reachable = |node: &&NodeId| self.node.peer_reachable(**node);
                 let reachable = range.replicas.iter().filter(is_reachable).copied();
                 let nearest = || reachable.min_by_key(|node| distance(*node));
                 // A node in another region is only worth the latency if the leader is needed.
@@ -317,7 +317,7 @@ impl Gateway {
 
     /// Replicas that this node cannot reach now.
     pub fn unreachable_replicas(&self, range: &RangeView) -> Vec<NodeId> {
-        let is_unreachable = |node: &NodeId| !self.node().peer_reachable(*node);
+        let is_unreachable = |node: &NodeId| !self.node.peer_reachable(*node);
         range
             .replicas
             .iter()

@@ -15,10 +15,10 @@ use quorate_proto::v1::{pipeline_request::Request, pipeline_response::Response};
 use quorate_types::{Copies, Effect};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::response::OperationResponse;
+use crate::routing::Router;
 use crate::routing::coordinator_choice::Quorum;
 
 /// The hedging delay for reads. A coordinator that has not responded by then may have just become
@@ -36,7 +36,7 @@ pub(crate) enum ResendPolicy {
     WhenSlow,
 }
 
-impl Gateway {
+impl Router {
     /// Forwards a read to a coordinator; `None`: serve it locally.
     pub(crate) async fn forward_read<T: OperationResponse>(
         &self,
@@ -127,7 +127,7 @@ impl Gateway {
                     // Only retry if there was no effect: another coordinator would give the write a new dot.
                     let had_no_effect = |error: &GatewayError| error.effect() == Effect::None;
                     if has_ended && response.as_ref().is_err_and(had_no_effect) {
-                        self.node().record_ended(range.id);
+                        self.node.record_ended(range.id);
                         let (range, handle) = (range.id, None);
                         return Err(GatewayError::RangeEnded { range, handle });
                     }

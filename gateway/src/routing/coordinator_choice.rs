@@ -4,8 +4,8 @@
 use quorate_cluster::catalog::RangeView;
 use quorate_types::{Copies, NodeId};
 
-use crate::gateway::Gateway;
 use crate::request::consistency::EventualPlan;
+use crate::routing::Router;
 
 /// The nodes that a request's coordinator must reach.
 #[derive(Clone, Copy, Debug)]
@@ -44,22 +44,22 @@ impl Quorum {
     }
 }
 
-impl Gateway {
+impl Router {
     /// Whether this node reaches some replica of `range` only through relays.
     pub(super) fn has_relayed_replica(&self, range: &RangeView) -> bool {
-        range.replicas.iter().any(|it| self.node().is_relayed(*it))
+        range.replicas.iter().any(|it| self.node.is_relayed(*it))
     }
 
     /// The nodes that should coordinate instead of this one, in order of preference. Empty if this node is as
     /// suitable as any other.
     pub(super) fn coordinators(&self, range: &RangeView, quorum: Quorum) -> Vec<NodeId> {
-        let (node, local_id) = (self.node(), self.node_id());
+        let (node, local_id) = (&self.node, self.node.node_id());
         let is_replica = range.replicas.contains(&local_id);
         let size = quorum.size(range.replicas.len());
         // A new replica lacks earlier writes until it is filled, which a partial partition can prevent.
         let may_be_new = !range.has_no_pending_move() || self.has_relayed_replica(range);
-        let is_unfilled = may_be_new && !self.eventual().is_filled(range.id)
-            || !range.lineage.ancestors.is_empty() && self.eventual().is_copying(range.id);
+        let is_unfilled = may_be_new && !self.eventual_store.is_filled(range.id)
+            || !range.lineage.ancestors.is_empty() && self.eventual_store.is_copying(range.id);
         let is_suitable = is_replica && !is_unfilled && !node.is_disk_slow(local_id);
         if is_suitable && (size == 1 || range.replicas.iter().all(|it| node.is_healthy(*it))) {
             return Vec::new();

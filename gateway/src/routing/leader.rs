@@ -16,10 +16,10 @@ use quorate_raft::{DiskFull, Group, ProposeError};
 use quorate_types::{Effect, NodeId, Reason, RequestHandle};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::response::OperationResponse;
+use crate::routing::Router;
 use crate::routing::attempt::{self, Policy, Prefer, ReplicaError, Search};
 
 /// Initial time to wait for the response to a write before it is sent again.
@@ -143,7 +143,7 @@ pub(crate) fn is_range_decision(reason: Reason) -> bool {
     )
 }
 
-impl Gateway {
+impl Router {
     /// Finds a replica that serves the request, and returns its response.
     ///
     /// `serve_local` serves it on the local replica. `request` builds the message for another node.
@@ -173,7 +173,7 @@ impl Gateway {
         // resend.
         let mut timeout = route.handle.map(|_| RESEND_TIMEOUT);
         while let Some(node) = search.next().await {
-            let result = if node == self.node_id() {
+            let result = if node == self.node.node_id() {
                 self.try_local(route, &serve_local).await
             } else {
                 // Boxed, so that this rarer path does not enlarge every request's future.
@@ -199,7 +199,7 @@ impl Gateway {
                     failures.record_retryable(GatewayError::TimedOut);
                 }
             }
-            if self.node().catalog().has_ended(route.range.id) {
+            if self.node.catalog().has_ended(route.range.id) {
                 return Err(failures.range_ended(route));
             }
         }
@@ -215,7 +215,7 @@ impl Gateway {
         ServeLocal: Fn(Arc<Group>) -> LocalFuture,
         LocalFuture: Future<Output = Result<T, AttemptError>>,
     {
-        let Some(group) = self.node().group(route.range.id) else {
+        let Some(group) = self.node.group(route.range.id) else {
             return Err(AttemptError::Redirect { hint: None });
         };
         if route.prefer == Prefer::Leader {
@@ -226,7 +226,7 @@ impl Gateway {
             }
             let forwarded = route.context.forwarded;
             group.record_request_origin(
-                forwarded.map_or(self.node_id(), |forwarded| forwarded.from),
+                forwarded.map_or(self.node.node_id(), |forwarded| forwarded.from),
             );
         }
         serve_local(group).await
@@ -247,7 +247,7 @@ impl Gateway {
             .await
             .map_err(|failure| match failure {
                 AttemptError::Rejected(error) | AttemptError::Retryable(error) => error,
-                AttemptError::Redirect { hint } if self.node().group(range).is_some() => {
+                AttemptError::Redirect { hint } if self.node.group(range).is_some() => {
                     GatewayError::NoLeader {
                         range,
                         missing: self.unreachable_replicas(route.range),
@@ -303,7 +303,7 @@ impl Gateway {
     ) -> Result<T, AttemptError> {
         let hint = (reply.leader_hint > 0).then_some(NodeId(reply.leader_hint));
         if reply.has_ended {
-            self.node().record_ended(route.range.id);
+            self.node.record_ended(route.range.id);
         }
         let response = reply.response.and_then(|response| response.response);
         let error = match response {
@@ -311,7 +311,7 @@ impl Gateway {
             Some(response) => {
                 let reply = T::unpack(response).ok_or_else(|| unexpected_response(node))?;
                 // With regions, a nearby follower must not replace the leader in the cache.
-                if route.prefer == Prefer::Leader || !self.node().distances().has_regions() {
+                if route.prefer == Prefer::Leader || !self.node.distances().has_regions() {
                     self.record_served_by(route.range.id, node);
                 }
                 return Ok(reply);

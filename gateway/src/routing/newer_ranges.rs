@@ -11,16 +11,11 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quorate_cluster::catalog::CatalogView;
 use quorate_proto::v1::{self, pipeline_request::Request};
-use quorate_types::causal::Context as CausalContext;
-use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{RangeId, boxed_future};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
 use crate::request::context::Context;
-use crate::request::errors::GatewayError;
-use crate::request::response::{BoxedResult, receipt_in};
-use crate::request::session_token::SessionToken;
+use crate::routing::Router;
 
 /// Maximum time that a request waits for this node to learn of a range, among near nodes.
 const LEARN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -28,14 +23,14 @@ const LEARN_TIMEOUT: Duration = Duration::from_millis(500);
 const LEARN_PAUSE: Duration = Duration::from_millis(20);
 
 /// The parts of a request that contain dots.
-struct CausalFields<'a> {
-    token: Option<&'a Bytes>,
-    context: Option<&'a Bytes>,
-    best_available: bool,
+pub(crate) struct CausalFields<'a> {
+    pub(crate) token: Option<&'a Bytes>,
+    pub(crate) context: Option<&'a Bytes>,
+    pub(crate) best_available: bool,
 }
 
 impl<'a> CausalFields<'a> {
-    fn from_request(request: &'a Request) -> CausalFields<'a> {
+    pub(crate) fn from_request(request: &'a Request) -> CausalFields<'a> {
         let (consistency, context) = match request {
             Request::Put(v1::PutRequest {
                 consistency,
@@ -91,66 +86,21 @@ fn is_newer(catalog: &CatalogView, range: RangeId) -> bool {
     }
 }
 
-impl Gateway {
-    /// Serves a request once this node knows the ranges that issued its session token and its context.
-    ///
-    /// # Errors
-    ///
-    /// `NOT_CAUGHT_UP` if the node fails to learn of one of them in time. With `best_available`, the
-    /// token's entry for that range is skipped instead, and the receipt reports it.
-    pub(crate) async fn execute_with_known_ranges(
-        &self,
-        request: &mut Request,
-        context: Context,
-    ) -> BoxedResult {
-        let fields = CausalFields::from_request(request);
-        let token = fields.token.filter(|token| !token.is_empty());
-        let mut ranges = token.map_or_else(Vec::new, |token| {
-            SessionToken::ranges_in(self.cluster(), token)
-        });
-        let source = fields.context.and_then(|sealed| {
-            CausalContext(sealed.clone()).source(self.node().cluster().as_bytes())
-        });
-        // First, so that it is the one reported: a context cannot be skipped.
-        let issuer = source.map(|source| source.range);
-        ranges.splice(..0, issuer);
-        if is_planted(Bug::TokenInAnyRange) {
-            ranges.clear();
-        }
-        let mut skipped = self.first_newer(&ranges);
-        if skipped.is_some() {
-            self.learn_ranges(&ranges, context.deadline).await;
-            skipped = self.first_newer(&ranges);
-        }
-        if let Some(range) = skipped
-            && (!fields.best_available || skipped == issuer)
-        {
-            return Err(GatewayError::RangeUnknown { range });
-        }
-        let mut response = self.execute_through_splits(request, context).await?;
-        if let Some(range) = skipped
-            && let Some(receipt) = receipt_in(&mut response)
-        {
-            let missing = format!("writes of range {range} {}", receipt.session_missing);
-            missing.trim_end().clone_into(&mut receipt.session_missing);
-        }
-        Ok(response)
-    }
-
-    fn first_newer(&self, ranges: &[RangeId]) -> Option<RangeId> {
+impl Router {
+    pub(crate) fn first_newer(&self, ranges: &[RangeId]) -> Option<RangeId> {
         if ranges.is_empty() {
             return None;
         }
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         ranges.iter().copied().find(|id| is_newer(&catalog, *id))
     }
 
     /// Waits until none of the ranges is newer than the catalog, for at most half of the time left.
     #[boxed_future]
-    async fn learn_ranges(&self, ranges: &[RangeId], deadline: Instant) {
+    pub(crate) async fn learn_ranges(&self, ranges: &[RangeId], deadline: Instant) {
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let timeout = self.node().scaled_timeout(LEARN_TIMEOUT).min(remaining / 2);
-        let mut catalogs = self.node().watch_catalog();
+        let timeout = self.node.scaled_timeout(LEARN_TIMEOUT).min(remaining / 2);
+        let mut catalogs = self.node.watch_catalog();
         let learned = catalogs.wait_for(|catalog| !ranges.iter().any(|id| is_newer(catalog, *id)));
         let learned = async { drop(learned.await) };
         let polling = async {
@@ -172,7 +122,7 @@ impl Gateway {
     /// Asks the replicas of a range's parent whether the parent has ended. A token does not prove it,
     /// because any client can construct one.
     async fn probe_parent_ended(&self, range: RangeId, timeout: Duration) {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let pending = catalog.range(range).filter(|_| !catalog.serves(range));
         let Some(&parent) = pending.and_then(|(_, range)| range.lineage.parents.first()) else {
             return;
@@ -184,11 +134,11 @@ impl Gateway {
             self.forward(node, parent, request, &context, timeout)
         };
         let replicas = catalog.replicas(parent).iter().copied();
-        let peers = replicas.filter(|node| *node != self.node_id());
+        let peers = replicas.filter(|node| *node != self.node.node_id());
         let mut responses: FuturesUnordered<_> = peers.map(probe).collect();
         while let Some(response) = responses.next().await {
             if response.is_ok_and(|response| response.has_ended) {
-                self.node().record_ended(parent);
+                self.node.record_ended(parent);
                 return;
             }
         }

@@ -6,12 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogError, CatalogView};
+use quorate_proto::v1::pipeline_request::Request;
 use quorate_raft::UpdateError;
 use quorate_types::{RangeId, boxed_future, validate_keyspace_name};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
+use crate::request::key::keyspace_of;
+use crate::routing::Router;
 
 /// Maximum time that a request waits for a newer catalog. It is short, so that the client soon tries another
 /// node, which may know more.
@@ -19,18 +21,18 @@ const NEWEST_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The same for a range, among near nodes.
 const RANGE_WAIT_MAX: Duration = Duration::from_millis(500);
 
-impl Gateway {
+impl Router {
     /// The newest catalog, if it can be fetched by the deadline.
     async fn newest_catalog(&self, deadline: Instant) -> Option<Arc<CatalogView>> {
-        let newest = tokio::time::timeout_at(deadline, self.node().confirmed_catalog(deadline));
+        let newest = tokio::time::timeout_at(deadline, self.node.confirmed_catalog(deadline));
         Box::pin(newest).await.ok().flatten()
     }
 
     /// The newest catalog if it can be fetched quickly, else the local copy.
     pub(crate) async fn newest_or_local_catalog(&self, deadline: Instant) -> Arc<CatalogView> {
-        let until = deadline.min(Instant::now() + self.node().scaled_timeout(NEWEST_WAIT_MAX));
+        let until = deadline.min(Instant::now() + self.node.scaled_timeout(NEWEST_WAIT_MAX));
         let newest = self.newest_catalog(until).await;
-        newest.unwrap_or_else(|| self.node().catalog())
+        newest.unwrap_or_else(|| self.node.catalog())
     }
 
     /// Refreshes the catalog if `range` is newer than the local copy.
@@ -39,10 +41,10 @@ impl Gateway {
     ///
     /// `RANGE_MOVED`: the range may be newer than the local catalog, and the refresh failed.
     pub(crate) async fn learn_range(&self, range: RangeId) -> Result<(), GatewayError> {
-        if range.0 < self.node().catalog().wire().next_range {
+        if range.0 < self.node.catalog().wire().next_range {
             return Ok(());
         }
-        let deadline = Instant::now() + self.node().scaled_timeout(RANGE_WAIT_MAX);
+        let deadline = Instant::now() + self.node.scaled_timeout(RANGE_WAIT_MAX);
         let newest = self.newest_catalog(deadline).await;
         newest.map(drop).ok_or(GatewayError::RangeMoved { range })
     }
@@ -50,14 +52,14 @@ impl Gateway {
     /// Waits until the local catalog has a keyspace, if the cluster has it. The caller checks the result.
     #[boxed_future]
     pub(crate) async fn learn_keyspace(&self, name: &str) {
-        let is_known = || self.node().catalog().keyspace(name).is_some();
+        let is_known = || self.node.catalog().keyspace(name).is_some();
         if is_known() || validate_keyspace_name(name).is_err() {
             return;
         }
         let arrived = Instant::now();
         let until = arrived + NEWEST_WAIT_MAX;
         let learned = async {
-            let mut last_query = self.catalog_requested_at().lock().await;
+            let mut last_query = self.catalog_requested_at.lock().await;
             if is_known() || last_query.is_some_and(|last_query| last_query >= arrived) {
                 return;
             }
@@ -66,7 +68,7 @@ impl Gateway {
             *last_query = Some(query_started);
             drop(last_query);
             if exists {
-                let mut catalogs = self.node().watch_catalog();
+                let mut catalogs = self.node.watch_catalog();
                 // This fails only if the node is stopping.
                 let _ = catalogs
                     .wait_for(|catalog| catalog.keyspace(name).is_some())
@@ -80,7 +82,7 @@ impl Gateway {
     /// Whether the newest catalog has the keyspace. Updates are validated against the newest catalog, so this
     /// submits one that always fails, and inspects the error.
     async fn keyspace_exists(&self, name: &str, deadline: Instant) -> bool {
-        let update = self.node().update_catalog(deadline, |newest| {
+        let update = self.node.update_catalog(deadline, |newest| {
             let mut keyspaces = newest.keyspaces.iter();
             Err(if keyspaces.any(|keyspace| keyspace.name == name) {
                 CatalogError::KeyspaceExists(name.to_owned())
@@ -92,5 +94,16 @@ impl Gateway {
             update.await,
             Err(UpdateError::Refused(CatalogError::KeyspaceExists(_)))
         )
+    }
+
+    /// The request's keyspace, if the local catalog lacks it.
+    pub(crate) fn unknown_keyspace<'a>(&self, request: &'a Request) -> Option<&'a str> {
+        keyspace_of(request).filter(|name| self.node.catalog().keyspace(name).is_none())
+    }
+
+    /// Like `learn_keyspace`. After a timeout, the caller refuses its request based on the local catalog.
+    #[boxed_future]
+    pub(crate) async fn learn_keyspace_until(&self, name: &str, deadline: Instant) {
+        let _ = tokio::time::timeout_at(deadline, self.learn_keyspace(name)).await;
     }
 }

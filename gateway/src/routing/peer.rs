@@ -7,10 +7,10 @@ use quorate_proto::internal::{Forward, ForwardResponse};
 use quorate_proto::v1::{PipelineRequest, pipeline_request::Request};
 use quorate_types::{NodeId, RangeId};
 
-use crate::gateway::Gateway;
 use crate::request::context::Context;
+use crate::routing::Router;
 
-impl Gateway {
+impl Router {
     /// Forwards a client's single-range request to a peer's gateway.
     ///
     /// # Errors
@@ -49,14 +49,14 @@ impl Gateway {
             sent_at: if context.is_session_generated {
                 0
             } else {
-                self.node().clock().0
+                self.node.clock().0
             },
             author: context.author.0,
             digest: context.digest,
             is_rewrite: context.is_rewrite,
-            incarnation: self.node().peer_incarnation(node).unwrap_or(0),
+            incarnation: self.node.peer_incarnation(node).unwrap_or(0),
         };
-        let response = self.node().call_peer(node, range, forward, wait).await?;
+        let response = self.node.call_peer(node, range, forward, wait).await?;
         if response.has_restarted {
             // The request may have been a second copy of one that the earlier process executed.
             return Err(CallError::ConnectionLost);

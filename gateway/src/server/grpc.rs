@@ -45,7 +45,7 @@ pub fn data_services(gateway: &Gateway) -> Services {
     let kv = KvServer::new(KvService::new(gateway.clone()))
         .max_decoding_message_size(MESSAGE_MAX_BYTES)
         .max_encoding_message_size(MESSAGE_MAX_BYTES);
-    let watch = WatchServer::new(WatchService::new(gateway.clone()))
+    let watch = WatchServer::new(WatchService::new(gateway.watches().clone()))
         .max_decoding_message_size(MESSAGE_MAX_BYTES)
         .max_encoding_message_size(MESSAGE_MAX_BYTES);
     let lease = LeaseServer::new(LeaseService::new(gateway.clone()))
@@ -55,7 +55,9 @@ pub fn data_services(gateway: &Gateway) -> Services {
         .add_service(kv)
         .add_service(watch)
         .add_service(lease)
-        .add_service(AccessServer::new(AccessService(gateway.clone())))
+        .add_service(AccessServer::new(AccessService(
+            gateway.authorizer().clone(),
+        )))
 }
 
 /// Serves calls on a listener until `stopped`, then waits for the calls in flight.

@@ -1,6 +1,7 @@
 //! Serves requests that other gateways forward. Each is attempted once, locally. Errors are returned inside
 //! the response, with a leader hint if this node is not the leader.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -35,6 +36,13 @@ pub struct PeerHandlers {
 pub struct Handler {
     gateway: WeakGateway,
     handlers: PeerHandlers,
+}
+
+impl PeerHandlers {
+    /// Creates the handler that serves the requests of peers with `gateway`.
+    pub fn bind(self, gateway: &Gateway) -> Arc<dyn ForwardHandler> {
+        Arc::new(Handler::new(gateway, self))
+    }
 }
 
 impl Handler {
@@ -103,7 +111,7 @@ impl ForwardHandler for Handler {
                 ..EventsResponse::default()
             };
         };
-        gateway.serve_peer_events(range, request).await
+        gateway.watches().serve_peer_events(range, request).await
     }
 
     async fn etcd(&self, range: RangeId, call: EtcdCall) -> EtcdAnswer {
@@ -126,7 +134,7 @@ impl ForwardHandler for Handler {
 
     async fn transaction(&self, range: RangeId, step: TransactionStep) -> TransactionAnswer {
         match self.gateway.upgrade() {
-            Some(gateway) => gateway.serve_peer_step(range, step).await,
+            Some(gateway) => gateway.strong().serve_peer_step(range, step).await,
             None => TransactionAnswer::default(),
         }
     }

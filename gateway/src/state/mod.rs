@@ -1,4 +1,4 @@
-//! The types of the state that a gateway shares among its operations. They do not use `Gateway`.
+//! The types of the state that the gateway's components own.
 
 pub(crate) mod attempts;
 pub(crate) mod audit_policy;

@@ -13,23 +13,24 @@ use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::Group;
 use quorate_types::{Effect, Operation, RequestHandle, Revision, boxed_future};
 
-use crate::gateway::Gateway;
+use crate::causality::session::{Observed, Session, consistency_of};
 use crate::request::budget::{ResponseBudget, omitted_result, part_concurrency};
 use crate::request::consistency::{self, ReadPlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::{keyspace, range_of};
+use crate::request::ladder::run_ladder;
 use crate::request::request_ids::{WriteId, handle, request_id_to_wire};
 use crate::request::response::effect_of_batch;
 use crate::request::{receipt, validate};
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::{AttemptError, RouteParams, adjust_error_effect};
 use crate::routing::successors::adjust_batch_errors;
+use crate::strong::StrongPath;
 use crate::strong::operations::{
     EncodedOperation, LeaseAttachment, check_puts_allowed, read_atomically, results,
 };
-use crate::strong::session::{Observed, Session, consistency_of};
-use crate::strong::write::{CommittedWrite, Write};
+use crate::strong::write::{CommittedWrite, Write, write_context};
 
 /// Maximum number of ranges that one batch is sent to at a time.
 const RANGES_SENT_MAX: usize = 64;
@@ -51,31 +52,14 @@ struct Batch<'a> {
     is_full: AtomicBool,
 }
 
-impl Gateway {
-    /// Runs many independent operations.
-    ///
-    /// # Errors
-    ///
-    /// The request is invalid, or no part of it succeeded. Otherwise each result has its own error. A get
-    /// whose value does not fit the response fails with `RESPONSE_TOO_LARGE`; that does not affect writes.
-    #[boxed_future]
+impl StrongPath {
+    /// Runs a validated batch on the committed state of its ranges.
     pub(crate) async fn batch(
         &self,
+        keyspace: &KeyspaceView,
         request: v1::BatchRequest,
         context: Context,
     ) -> Result<v1::BatchResponse, GatewayError> {
-        let catalog = self.node().catalog();
-        let keyspace = keyspace(&catalog, &request.keyspace)?;
-        validate::batch(&request.operations, &keyspace.options)?;
-        self.schemas()
-            .check(&keyspace.options, context.deadline, |checker| {
-                checker.operations("operations", &request.operations)
-            })
-            .await?;
-        let (mode, requested_levels) = (keyspace.options.mode, request.consistency.as_ref());
-        if consistency::is_eventual(mode, requested_levels) {
-            return self.eventual_batch(keyspace, &request, context).await;
-        }
         check_puts_allowed("operations", &request.operations, &keyspace.options)?;
         let count = request.operations.len();
         let consistency = request.consistency;
@@ -87,7 +71,7 @@ impl Gateway {
             let requested_levels = consistency.as_ref();
             (
                 None,
-                Self::write_context(keyspace, Operation::Write, requested_levels, context)?,
+                write_context(keyspace, Operation::Write, requested_levels, context)?,
             )
         } else {
             let mode = keyspace.options.mode;
@@ -102,8 +86,10 @@ impl Gateway {
                 context,
             )
         };
-        let write_id = self.resolve_write_id(request.request_id.as_ref())?;
-        let session = self.session(keyspace, consistency.as_ref())?;
+        let write_id = self
+            .causality
+            .resolve_write_id(request.request_id.as_ref())?;
+        let session = self.causality.session(keyspace, consistency.as_ref())?;
         let batch = Batch {
             keyspace,
             session: &session,
@@ -114,7 +100,7 @@ impl Gateway {
         let (batch, plan) = (&batch, plan.as_ref());
         let gets = parts.iter().map(Part::count_gets).max().unwrap_or(0);
         let part_bytes = gets.saturating_mul(keyspace.options.value_max_bytes as usize);
-        let mut budget = ResponseBudget::new(self.admission());
+        let mut budget = ResponseBudget::new(&self.admission);
         let mut requests = Vec::with_capacity(parts.len());
         for mut part in parts {
             requests.push(async move {
@@ -146,7 +132,7 @@ impl Gateway {
         }
         if let Some((range, _)) = ended.first() {
             let lost = has_writes.then(|| handle(*range, &write_id));
-            self.wait_for_successors(*range).await;
+            self.router.wait_for_successors(*range).await;
             let parts = ended.into_iter().map(|(_, part)| part);
             let (indexes, operations) = in_request_order(parts);
             let retry_request = v1::BatchRequest {
@@ -176,7 +162,7 @@ impl Gateway {
         lost: Option<RequestHandle>,
         context: Context,
     ) -> Result<v1::BatchResponse, GatewayError> {
-        let result = self.batch(retry_request, context).await;
+        let result = self.batch_on_current_ranges(retry_request, context).await;
         let mut result = result.map_err(|error| adjust_error_effect(error, lost))?;
         adjust_batch_errors(&mut result, lost);
         Ok(result)
@@ -244,11 +230,11 @@ impl Gateway {
         part: &Part<'_>,
     ) -> Result<v1::BatchResponse, GatewayError> {
         let session = batch.session;
-        self.run_ladder(plan, &batch.context, |rung, context| async move {
+        run_ladder(plan, &batch.context, |rung, context| async move {
             let level = rung.level;
             let requirement = session.requirement(level, part.range.id);
             let serve_local = |group: Arc<Group>| async move {
-                let waiting = self.await_session_read_point(
+                let waiting = self.read_points.await_session_read_point(
                     &group,
                     None,
                     requirement,
@@ -270,9 +256,21 @@ impl Gateway {
                 handle: None,
                 context: &context,
             };
-            self.route(&route, serve_local, resend).await
+            self.router.route(&route, serve_local, resend).await
         })
         .await
+    }
+
+    /// Like [`Self::batch`], on the ranges that the catalog has now.
+    #[boxed_future]
+    pub(super) async fn batch_on_current_ranges(
+        &self,
+        request: v1::BatchRequest,
+        context: Context,
+    ) -> Result<v1::BatchResponse, GatewayError> {
+        let catalog = self.node.catalog();
+        let keyspace = keyspace(&catalog, &request.keyspace)?;
+        self.batch(keyspace, request, context).await
     }
 }
 

@@ -9,17 +9,14 @@ use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::internal::{DeleteInterval, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::machine::ApplyOutcome;
-use quorate_types::{Operation, Partitioning, Revision, prefix_end, user_interval};
+use quorate_types::{Partitioning, Revision, prefix_end, user_interval};
 
-use crate::gateway::Gateway;
-use crate::request::consistency::{WritePlan, write_plan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::unexpected_outcome;
-use crate::request::key::keyspace;
 use crate::request::opaque::Kind;
 use crate::request::page_token::{Fingerprint, PageToken};
-use crate::request::validate;
+use crate::strong::StrongPath;
 use crate::strong::write::{CommittedWrite, Write};
 
 /// Maximum number of keys that one call deletes from one range. A call ends once its total reaches this.
@@ -27,33 +24,15 @@ pub const STEP_KEYS_MAX: u32 = 1000;
 /// Maximum number of ranges that one call visits.
 const STEP_RANGES_MAX: usize = 16;
 
-impl Gateway {
+impl StrongPath {
+    /// Runs one step of a prefix deletion through the ranges' logs.
     pub(crate) async fn delete_prefix(
         &self,
-        request: v1::DeleteRequest,
+        keyspace: &KeyspaceView,
+        request: &v1::DeleteRequest,
         context: Context,
     ) -> Result<v1::DeleteResponse, GatewayError> {
-        let catalog = self.node().catalog();
-        let keyspace = keyspace(&catalog, &request.keyspace)?;
-        validate::bound("key", &request.key, &keyspace.options)?;
-        if request.if_revision > 0 {
-            let problem = "a condition is only allowed when deleting a single key";
-            return Err(GatewayError::field("if_revision", problem));
-        }
-        let consistency = request.consistency.as_ref();
-        if let WritePlan::Eventual(plan) = write_plan(
-            &keyspace.name,
-            keyspace.options.mode,
-            Operation::Write,
-            consistency,
-        )? && plan.strong.is_empty()
-        {
-            return self
-                .eventual_delete_prefix(keyspace, &plan, request, context)
-                .await;
-        }
-        let context = Self::write_context(keyspace, Operation::Write, consistency, context)?;
-        let ranges = self.remaining_ranges(keyspace, &request)?;
+        let ranges = self.remaining_ranges(keyspace, request)?;
         if let Some(forwarded) = context.forwarded {
             let moved = GatewayError::RangeMoved {
                 range: forwarded.range,
@@ -63,10 +42,10 @@ impl Gateway {
                 .find(|range| range.id == forwarded.range)
                 .ok_or(moved)?;
             return self
-                .delete_in_range(keyspace, range, &request, context)
+                .delete_in_range(keyspace, range, request, context)
                 .await;
         }
-        self.delete_step(keyspace, &ranges, &request, context).await
+        self.delete_step(keyspace, &ranges, request, context).await
     }
 
     /// The ranges that may still have matching keys, in the order in which steps visit them.
@@ -79,7 +58,7 @@ impl Gateway {
         let mut bucket = 0;
         if !request.page_token.is_empty() {
             let fingerprint = fingerprint_of(keyspace, &request.key);
-            let (kind, cluster) = (Kind::DeletePrefix, self.cluster());
+            let (kind, cluster) = (Kind::DeletePrefix, self.cluster);
             let token = PageToken::decode(kind, cluster, fingerprint, &request.page_token)?;
             (start, bucket) = (start.max(token.key), token.bucket);
         }
@@ -108,7 +87,9 @@ impl Gateway {
         request: &v1::DeleteRequest,
         context: Context,
     ) -> Result<v1::DeleteResponse, GatewayError> {
-        let session = self.session(keyspace, request.consistency.as_ref())?;
+        let session = self
+            .causality
+            .session(keyspace, request.consistency.as_ref())?;
         let mut step = v1::DeleteResponse::default();
         let mut tokens = Vec::new();
         for (visited, range) in ranges.iter().enumerate() {
@@ -172,7 +153,7 @@ impl Gateway {
                 .slice(prefix_bytes.min(start.len())..)
                 .max(request.key.clone()),
         };
-        token.encode(Kind::DeletePrefix, self.cluster())
+        token.encode(Kind::DeletePrefix, self.cluster)
     }
 
     /// One range's part of a step.
@@ -187,8 +168,10 @@ impl Gateway {
         let write = Write {
             range,
             key: Bytes::new(),
-            write_id: self.resolve_write_id(request.request_id.as_ref())?,
-            session: self.session(keyspace, consistency)?,
+            write_id: self
+                .causality
+                .resolve_write_id(request.request_id.as_ref())?,
+            session: self.causality.session(keyspace, consistency)?,
             reads_state: true,
             leases: Vec::new(),
             context,

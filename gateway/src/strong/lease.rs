@@ -18,7 +18,6 @@ use quorate_raft::machine::leases::LeaseKey;
 use quorate_types::limits::{KEEP_ALIVES_MAX, LEASE_KEYS_MAX};
 use quorate_types::{LeaseId, RangeId, Reason, Revision, boxed_future};
 
-use crate::gateway::Gateway;
 use crate::request::consistency;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -29,6 +28,7 @@ use crate::request::receipt::{Timing, receipt};
 use crate::request::request_ids::WriteId;
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::{AttemptError, RouteParams};
+use crate::strong::StrongPath;
 use crate::strong::operations::{EncodedOperation, LeaseAttachment};
 use crate::strong::write::{CommittedWrite, Write};
 
@@ -39,7 +39,7 @@ const PAGE_LEASES_MAX: usize = 1_000;
 /// A page ends with the lease whose keys bring it to this size.
 const PAGE_KEYS_BYTES_MAX: usize = 1 << 20;
 
-impl Gateway {
+impl StrongPath {
     /// Grants a lease.
     ///
     /// # Errors
@@ -51,10 +51,12 @@ impl Gateway {
         request: v1::LeaseGrantRequest,
         context: Context,
     ) -> Result<v1::LeaseGrantResponse, GatewayError> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let keyspace = lease_keyspace(&catalog, &request.keyspace)?;
         let ttl = lease_ttl(request.ttl_ms)?;
-        let write_id = self.resolve_write_id(request.request_id.as_ref())?;
+        let write_id = self
+            .causality
+            .resolve_write_id(request.request_id.as_ref())?;
         let id = match request.id {
             0 => LeaseId::drawn(&write_id.id),
             id => lease_id("id", id)?,
@@ -112,10 +114,12 @@ impl Gateway {
         request: v1::LeaseRevokeRequest,
         context: Context,
     ) -> Result<v1::LeaseRevokeResponse, GatewayError> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let keyspace = lease_keyspace(&catalog, &request.keyspace)?;
         let id = lease_id("id", request.id)?;
-        let write_id = self.resolve_write_id(request.request_id.as_ref())?;
+        let write_id = self
+            .causality
+            .resolve_write_id(request.request_id.as_ref())?;
         let write = self.lease_write(keyspace, id, write_id, context)?;
         let operation = || command::Operation::LeaseRevoke(LeaseRevoke { id: id.0 });
         let resend = || {
@@ -180,7 +184,7 @@ impl Gateway {
         request: v1::LeaseKeepAliveRequest,
         context: Context,
     ) -> Result<v1::LeaseKeepAliveResponse, GatewayError> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let keyspace = lease_keyspace(&catalog, &request.keyspace)?;
         if request.ids.is_empty() || request.ids.len() > KEEP_ALIVES_MAX {
             let problem = format!(
@@ -234,7 +238,7 @@ impl Gateway {
                 ids: ids.iter().map(|id| id.0).collect(),
             })
         };
-        let result = self.route(&route, serve_local, resend).await;
+        let result = self.router.route(&route, serve_local, resend).await;
         result.map_err(|error| match error.reason() {
             // A lost attempt may have been committed.
             Some(Reason::TimedOut) => GatewayError::Interrupted {
@@ -265,7 +269,7 @@ impl Gateway {
     fn lease_receipt(&self, group: &Group, timing: Timing, context: &Context) -> v1::Receipt {
         let rung = consistency::write_rung_to_wire();
         let revision = group.applied_revision();
-        receipt(self.node_id(), group, rung, revision, timing, context)
+        receipt(self.node.node_id(), group, rung, revision, timing, context)
     }
 
     /// Returns a lease's remaining time and its keys.
@@ -279,7 +283,7 @@ impl Gateway {
         request: v1::LeaseShowRequest,
         context: Context,
     ) -> Result<v1::LeaseShowResponse, GatewayError> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let keyspace = lease_keyspace(&catalog, &request.keyspace)?;
         if request.range != 0 {
             let range = find_range(keyspace, RangeId(request.range), &context)?;
@@ -349,7 +353,7 @@ impl Gateway {
             Ok(response)
         };
         let resend = || Request::LeaseShow(request.clone());
-        Box::pin(self.route(&route, serve_local, resend)).await
+        Box::pin(self.router.route(&route, serve_local, resend)).await
     }
 
     fn lease_write<'a>(
@@ -363,7 +367,7 @@ impl Gateway {
             range: home_of(keyspace, id, &context)?,
             key: Bytes::new(),
             write_id,
-            session: self.session(keyspace, None)?,
+            session: self.causality.session(keyspace, None)?,
             reads_state: false,
             leases: vec![id],
             context,

@@ -14,19 +14,19 @@ use quorate_raft::machine::leases::LeaseKey;
 use quorate_types::{LeaseId, Reason, Revision, boxed_future};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::any_keyspace;
 use crate::request::request_ids::command_without_id;
+use crate::routing::RANGE_CONCURRENCY_MAX;
 use crate::routing::leader::AttemptError;
-use crate::strong::scan::RANGE_CONCURRENCY_MAX;
+use crate::strong::StrongPath;
 use crate::strong::write::Write;
 
 /// Most leases with the same ID whose keys one step deletes.
 const SAME_ID_LEASES_MAX: usize = 64;
 
-impl Gateway {
+impl StrongPath {
     /// Deletes the keys of ended leases with this ID in all ranges, and returns their number. Does nothing
     /// before cluster version 10.
     ///
@@ -42,7 +42,7 @@ impl Gateway {
     ) -> Result<u64, GatewayError> {
         let (step, mut deleted) = (Step::EndLease(id.0), 0);
         loop {
-            let catalog = self.node().catalog();
+            let catalog = self.node.catalog();
             let ranges = &any_keyspace(&catalog, keyspace)?.ranges;
             if ranges.len() == 1 || catalog.cluster_version() < ONE_COPY_VERSION {
                 return Ok(deleted);
@@ -67,7 +67,7 @@ impl Gateway {
             match failure {
                 None => return Ok(deleted),
                 Some(GatewayError::RangeEnded { range, .. }) if Instant::now() < deadline => {
-                    self.wait_for_successors(range).await;
+                    self.router.wait_for_successors(range).await;
                 }
                 Some(error) => return Err(error),
             }
@@ -79,7 +79,7 @@ impl Gateway {
     /// its own leases. Takes at most half of the remaining time, and leaves failures to `foreign_leases`.
     #[boxed_future]
     pub(crate) async fn confirm_leases(&self, write: &Write<'_>, is_one_range: bool) {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let found = catalog
             .range(write.range.id)
             .filter(|_| write.context.forwarded.is_none());
@@ -111,7 +111,7 @@ impl Gateway {
         }
     }
 
-    /// One range's part of [`Gateway::delete_leased_keys`], on its leader.
+    /// One range's part of [`StrongPath::delete_leased_keys`], on its leader.
     #[boxed_future]
     pub(crate) async fn end_lease_locally(
         &self,
@@ -130,7 +130,7 @@ impl Gateway {
         if leases.is_empty() {
             return Ok(0);
         }
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let (keyspace, _) = catalog
             .range(group.range_id())
             .ok_or(AttemptError::Redirect { hint: None })?;

@@ -13,6 +13,7 @@
 //! following attempts. Concurrent reads of the same ranges through one gateway share these attempts, and
 //! after each one the gateway leaves the ranges unpaused for as long as it took.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -22,16 +23,17 @@ use quorate_cluster::catalog::RangeView;
 use quorate_proto::internal::transaction_answer::{Answer, Marked};
 use quorate_proto::internal::transaction_step::Step;
 use quorate_proto::internal::{MarkRange, VerifyRange};
-use quorate_raft::{Group, WRITE_PAUSE_MAX, WritePause};
+use quorate_raft::{Group, RaftNode, WRITE_PAUSE_MAX, WritePause};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Revision, boxed_future};
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
+use crate::routing::RANGE_CONCURRENCY_MAX;
 use crate::routing::leader::AttemptError;
-use crate::strong::scan::RANGE_CONCURRENCY_MAX;
+use crate::state::snapshot_queues::SnapshotQueues;
+use crate::strong::StrongPath;
 
 /// How long the first pause may last among near nodes. It doubles whenever it was too short.
 const PAUSE_FIRST: Duration = Duration::from_millis(250);
@@ -41,7 +43,7 @@ const CLOSE_AHEAD_MAX: Duration = Duration::from_secs(2);
 
 /// Resumes writes if an attempt fails or is cancelled before its second round has done so.
 struct ResumeOnDrop<'a> {
-    gateway: &'a Gateway,
+    strong: &'a Arc<StrongPath>,
     ranges: &'a [&'a RangeView],
     pause: Option<WritePause>,
 }
@@ -52,17 +54,33 @@ impl Drop for ResumeOnDrop<'_> {
             return;
         };
         for range in self.ranges {
-            let (gateway, range) = (self.gateway.clone(), (*range).clone());
+            let (strong, range) = (self.strong.clone(), (*range).clone());
             runtime.spawn(async move {
                 let (step, deadline) = (Step::Resume(pause.id), Instant::now() + PAUSE_FIRST);
                 // If this fails, the pause expires.
-                let _ = gateway.run_step(&range, &step, deadline).await;
+                let _ = strong.run_step(&range, &step, deadline).await;
             });
         }
     }
 }
 
-impl Gateway {
+/// Takes linearizable snapshots of several ranges.
+pub(crate) struct LinearizableSnapshots {
+    node: RaftNode,
+    strong: Arc<StrongPath>,
+    /// The reads that are waiting to pause writes.
+    snapshot_queues: SnapshotQueues,
+}
+
+impl LinearizableSnapshots {
+    pub(crate) fn new(node: RaftNode, strong: Arc<StrongPath>) -> LinearizableSnapshots {
+        LinearizableSnapshots {
+            node,
+            strong,
+            snapshot_queues: SnapshotQueues::default(),
+        }
+    }
+
     /// A revision at which `ranges` show their state of one moment during this call. All have closed it.
     ///
     /// # Errors
@@ -74,7 +92,7 @@ impl Gateway {
         ranges: &[&RangeView],
         deadline: Instant,
     ) -> Result<Revision, GatewayError> {
-        let mut pause_duration = self.node().scaled_timeout(PAUSE_FIRST);
+        let mut pause_duration = self.node.scaled_timeout(PAUSE_FIRST);
         loop {
             // This also fails for a range that is unavailable, before the others are paused for it.
             if let Some(revision) = self.try_snapshot(ranges, None, deadline).await? {
@@ -98,7 +116,7 @@ impl Gateway {
         pause_duration: Duration,
         deadline: Instant,
     ) -> Result<Revision, GatewayError> {
-        let queue = self.snapshot_queues().queue_for(ranges);
+        let queue = self.snapshot_queues.queue_for(ranges);
         // An attempt that has already begun may miss a write that this read must see.
         let earlier = queue.attempts.load(Ordering::SeqCst);
         let mut turn = queue.turn.lock().await;
@@ -109,7 +127,7 @@ impl Gateway {
             }
             let now = Instant::now();
             let pause = WritePause {
-                id: self.node().random().max(1),
+                id: self.node.random().max(1),
                 started: *started.get_or_insert(now),
                 until: deadline.min(now + pause_duration),
             };
@@ -131,7 +149,7 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<Option<Revision>, GatewayError> {
         let mut resume = ResumeOnDrop {
-            gateway: self,
+            strong: &self.strong,
             ranges,
             pause,
         };
@@ -179,13 +197,17 @@ impl Gateway {
         let mut calls: Vec<BoxFuture<'_, Result<Answer, GatewayError>>> = Vec::new();
         for (range, step) in ranges.iter().zip(steps) {
             calls.push(Box::pin(async move {
-                self.run_step_since(range, &step, started, deadline).await
+                self.strong
+                    .run_step_since(range, &step, started, deadline)
+                    .await
             }));
         }
         let responses = stream::iter(calls).buffered(RANGE_CONCURRENCY_MAX);
         responses.try_collect().await
     }
+}
 
+impl StrongPath {
     /// A replica's part of the second round.
     #[boxed_future]
     pub(crate) async fn verify_locally(
@@ -194,7 +216,7 @@ impl Gateway {
         verify: VerifyRange,
         deadline: Instant,
     ) -> Result<Answer, AttemptError> {
-        let (at, now) = (Revision(verify.revision), self.node().now());
+        let (at, now) = (Revision(verify.revision), self.node.now());
         if at > group.closed() && at.0 > now.saturating_add(CLOSE_AHEAD_MAX).0 {
             let now = Revision(now.0);
             return Err(AttemptError::Rejected(GatewayError::RevisionFuture {

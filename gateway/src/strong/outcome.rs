@@ -11,7 +11,6 @@ use quorate_raft::{CommittedProposal, Group};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{RangeId, RequestHandle, boxed_future};
 
-use crate::gateway::Gateway;
 use crate::request::consistency;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -20,8 +19,9 @@ use crate::request::request_ids::command_without_id;
 use crate::request::session_lineage::possible_successors;
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::RouteParams;
+use crate::strong::StrongPath;
 
-impl Gateway {
+impl StrongPath {
     /// Returns the outcome of a write.
     ///
     /// # Errors
@@ -63,7 +63,7 @@ impl Gateway {
         request: &v1::OutcomeRequest,
         context: Context,
     ) -> Result<v1::OutcomeResponse, GatewayError> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let mut combined: Option<v1::OutcomeResponse> = None;
         for range in serving_ranges(&catalog, range_id) {
             let response = self
@@ -116,7 +116,7 @@ impl Gateway {
                 handle: request.handle.clone(),
             })
         };
-        self.route(&route, serve_local, resend).await
+        self.router.route(&route, serve_local, resend).await
     }
 
     fn outcome_response(
@@ -173,7 +173,7 @@ impl Gateway {
             revision,
             succeeded,
             receipt: Some(receipt(
-                self.node_id(),
+                self.node.node_id(),
                 group,
                 rung,
                 applied.revision,

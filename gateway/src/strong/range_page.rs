@@ -5,16 +5,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
-use quorate_proto::v1::{self, pipeline_request::Request};
+use quorate_proto::v1;
 use quorate_raft::Group;
 use quorate_raft::machine::live_values;
 use quorate_storage::engine::ScanRequest;
 use quorate_types::{
-    ConflictPolicy, Copies, KeyInterval, Mode, Partitioning, ReadLevel, Revision, boxed_future,
-    user_interval,
+    ConflictPolicy, Copies, KeyInterval, Mode, Partitioning, ReadLevel, Revision, user_interval,
 };
 
-use crate::gateway::Gateway;
+use crate::causality::session::{Observed, ReadRequirement, Session, consistency_of};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
@@ -22,8 +21,8 @@ use crate::request::key::KeyRef;
 use crate::request::response::key_value;
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::{AttemptError, RouteParams};
-use crate::strong::read_point::{ReadRequirement, ReadSnapshot};
-use crate::strong::session::{Observed, Session, consistency_of};
+use crate::strong::StrongPath;
+use crate::strong::read_point::ReadSnapshot;
 
 /// Between gateways, the page token only signals that there are more rows.
 pub(crate) const MORE: &[u8] = &[1];
@@ -229,37 +228,7 @@ impl Scan<'_> {
     }
 }
 
-impl Gateway {
-    /// Reads a page of one range at `at`. Without `at`, the replica chooses a revision that fits the level,
-    /// and returns it in the response (zero if the keyspace keeps no history).
-    #[boxed_future]
-    pub(crate) async fn range_page(
-        &self,
-        scan: &Scan<'_>,
-        range: &RangeView,
-        bounds: &Bounds,
-        at: Option<Revision>,
-        limit: PageLimit,
-    ) -> Result<v1::ScanResponse, GatewayError> {
-        let request = || Request::Scan(scan.to_wire(bounds, at, limit));
-        if let Some(copies) = scan.copies() {
-            if let Some(page) = self
-                .forward_page(range, &scan.context, copies, request)
-                .await?
-            {
-                return Ok(page);
-            }
-            return self.eventual_page(scan, range, bounds, copies, limit).await;
-        }
-        let serve_local = |group: Arc<Group>| async move {
-            let snapshot = self.await_page_snapshot(scan, &group, at).await?;
-            let page = self.read_local_page(scan, range, bounds, &group, snapshot, limit);
-            page.await.map_err(AttemptError::Rejected)
-        };
-        self.route(&scan.route_params(range, at), serve_local, request)
-            .await
-    }
-
+impl StrongPath {
     /// Waits until a replica can serve a page: at `at`, or else, if the keyspace keeps history, at a revision
     /// that fits the level.
     pub(crate) async fn await_page_snapshot(
@@ -273,7 +242,9 @@ impl Gateway {
             None => scan.session.requirement(scan.level, group.range_id()),
         };
         let (session, deadline) = (scan.session, scan.context.deadline);
-        let waiting = self.await_session_read_point(group, None, requirement, session, deadline);
+        let waiting =
+            self.read_points
+                .await_session_read_point(group, None, requirement, session, deadline);
         let mut snapshot = waiting.await?;
         if snapshot.at.is_none() && scan.keeps_history() {
             snapshot.at = Some(match scan.level {
@@ -285,7 +256,7 @@ impl Gateway {
         Ok(snapshot)
     }
 
-    async fn read_local_page(
+    pub(crate) async fn read_local_page(
         &self,
         scan: &Scan<'_>,
         range: &RangeView,
@@ -328,7 +299,7 @@ impl Gateway {
                 user_key: &user_key,
                 key,
             };
-            let view = self.version_view(&key_ref, Some(version))?;
+            let view = self.causality.version_view(&key_ref, Some(version))?;
             let row = view.into_row();
             Ok(v1::KeyValue {
                 revision,

@@ -7,31 +7,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_raft::{Group, ReadError};
+use quorate_raft::{Group, RaftNode, ReadError};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{ReadLevel, Revision, Timestamp, boxed_future};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
+use crate::causality::Causality;
+use crate::causality::session::{CATCH_UP_TIMEOUT, ReadRequirement, Session};
 use crate::request::errors::GatewayError;
 use crate::request::receipt::Timing;
+use crate::routing::Router;
 use crate::routing::attempt::has_majority;
 use crate::routing::leader::AttemptError;
 
 /// Maximum time for one replica to confirm a read before another is tried, among near nodes.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1_000);
-/// Maximum time for one replica to catch up with a session or to close a timestamp, among near nodes.
-pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The state that a read requires of a replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReadRequirement {
-    /// The newest state that the level guarantees, and at least this revision, which the session has seen.
-    Level(ReadLevel, Revision),
-    /// The state as of one revision.
-    At(Revision),
-}
 
 /// The point at which a replica may serve a read.
 #[derive(Clone, Debug)]
@@ -50,7 +41,26 @@ pub(crate) struct ReadSnapshot {
     pub(crate) by_lease: bool,
 }
 
-impl Gateway {
+/// Waits until a local replica may serve a read.
+pub struct ReadPoints {
+    node: RaftNode,
+    router: Arc<Router>,
+    causality: Arc<Causality>,
+}
+
+impl ReadPoints {
+    pub(crate) fn new(
+        node: RaftNode,
+        router: Arc<Router>,
+        causality: Arc<Causality>,
+    ) -> ReadPoints {
+        ReadPoints {
+            node,
+            router,
+            causality,
+        }
+    }
+
     /// Waits until a local replica may serve a read of `key`, or of the whole range.
     pub(crate) async fn await_read_point(
         &self,
@@ -100,7 +110,7 @@ impl Gateway {
     ) -> Result<ReadSnapshot, AttemptError> {
         let limit = deadline.min(Instant::now() + group.scaled_timeout(CONFIRM_TIMEOUT));
         let range = group.range_id();
-        let bound = self.node().catalog().geography(range).lease_reads;
+        let bound = self.node.catalog().geography(range).lease_reads;
         let leased = match bound {
             Some(bound) => Box::pin(group.read_by_lease(key, bound, limit)).await,
             None => None,
@@ -149,7 +159,7 @@ impl Gateway {
 
     /// Rejects a revision that is further in the future than the maximum clock offset.
     pub fn check_not_in_future(&self, at: Revision) -> Result<(), GatewayError> {
-        let now = self.node().now();
+        let now = self.node.now();
         if at.0 <= now.saturating_add(CLOCK_OFFSET_MAX).0 {
             return Ok(());
         }
@@ -177,14 +187,14 @@ impl Gateway {
             // The bound is within the clock uncertainty, so only a confirmed read can meet it.
             return self.confirm_read(group, key, timing, deadline).await;
         };
-        let now = self.node().now();
+        let now = self.node.now();
         let age_now = age_of(now, group.closed());
         // The receipt's own figure decides, because the clock can jump between two readings.
         let is_fresh = |snapshot: &ReadSnapshot| snapshot.staleness.is_some_and(|it| it <= age);
         let snapshot = self.newest_snapshot(group, timing);
         if is_fresh(&snapshot) || is_planted(Bug::ServePastBound) {
             // Advance it now, so that the next read need not wait for a cross-region round trip.
-            if age_now > allowed / 2 && self.node().distances().has_regions() {
+            if age_now > allowed / 2 && self.node.distances().has_regions() {
                 group.close_in_background(Revision(now.0), CATCH_UP_TIMEOUT);
             }
             return Ok(snapshot);
@@ -209,7 +219,7 @@ impl Gateway {
             return Ok(snapshot);
         }
         if let Err(ReadError::NotLeader { hint: Some(leader) }) = closed
-            && leader != self.node_id()
+            && leader != self.node.node_id()
         {
             return Err(AttemptError::Redirect { hint: Some(leader) });
         }
@@ -225,11 +235,13 @@ impl Gateway {
 
     /// Whether this node's region is partitioned from a range's majority, so that waiting is pointless.
     fn is_region_isolated(&self, group: &Group) -> bool {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let range = catalog
             .range(group.range_id())
             .filter(|_| catalog.has_regions());
-        range.is_some_and(|(_, range)| !has_majority(range, &self.unreachable_replicas(range)))
+        range.is_some_and(|(_, range)| {
+            !has_majority(range, &self.router.unreachable_replicas(range))
+        })
     }
 
     /// The newest local state: a prefix of the log that includes everything up to the closed timestamp.
@@ -242,6 +254,48 @@ impl Gateway {
             timing,
             missing: String::new(),
             by_lease: false,
+        }
+    }
+
+    /// Like `await_read_point`, but also waits for the writes that the session has seen in either store, for `key` or
+    /// for the whole range.
+    pub(crate) async fn await_session_read_point(
+        &self,
+        group: &Arc<Group>,
+        key: Option<&[u8]>,
+        requirement: ReadRequirement,
+        session: &Session,
+        deadline: Instant,
+    ) -> Result<ReadSnapshot, AttemptError> {
+        let missing = match (requirement, session.has_token()) {
+            (ReadRequirement::Level(..), true) => {
+                let waiting = self
+                    .causality
+                    .await_session_commits(group, key, session, deadline);
+                waiting.await.map_err(AttemptError::Retryable)?
+            }
+            (ReadRequirement::Level(..), false) | (ReadRequirement::At(_), _) => String::new(),
+        };
+        let timing = Timing::start();
+        match self
+            .await_read_point(group, key, requirement, deadline)
+            .await
+        {
+            Ok(snapshot) => Ok(ReadSnapshot {
+                missing,
+                ..snapshot
+            }),
+            Err(AttemptError::Retryable(GatewayError::NotCaughtUp { wanted, .. }))
+                if session.best_available && !is_stronger_than_session(requirement) =>
+            {
+                Ok(ReadSnapshot {
+                    missing: format!("the log up to {wanted} {missing}")
+                        .trim_end()
+                        .to_owned(),
+                    ..self.newest_snapshot(group, timing.confirmed())
+                })
+            }
+            Err(failure) => Err(failure),
         }
     }
 }
@@ -268,4 +322,12 @@ async fn await_closed(
 
 fn age_of(now: Timestamp, closed: Revision) -> Duration {
     now.saturating_duration_since(Timestamp(closed.0))
+}
+
+/// Whether the level has a guarantee beyond the session's, which `best_available` must not weaken.
+fn is_stronger_than_session(requirement: ReadRequirement) -> bool {
+    !matches!(
+        requirement,
+        ReadRequirement::Level(ReadLevel::Session | ReadLevel::Stale, _)
+    )
 }

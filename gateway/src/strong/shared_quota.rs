@@ -19,13 +19,13 @@ use quorate_types::config_keys::PlannedWrite;
 use quorate_types::{KeyInterval, boxed_future};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::{from_engine_error, prefix_quota_message};
 use crate::request::secret_cipher::OVERHEAD_BYTES;
 use crate::request::secret_marks::is_secret;
+use crate::routing::RANGE_CONCURRENCY_MAX;
 use crate::routing::leader::AttemptError;
-use crate::strong::scan::RANGE_CONCURRENCY_MAX;
+use crate::strong::StrongPath;
 
 /// Allowances expire, because eventual writes use up capacity without a check. Each renewal asks all ranges, so
 /// the lifetime grows with their number.
@@ -106,7 +106,7 @@ impl Total {
     }
 }
 
-impl Gateway {
+impl StrongPath {
     /// Claims the capacity for a write, and returns the check for its entry. `None`: back off and retry.
     ///
     /// # Errors
@@ -126,7 +126,7 @@ impl Gateway {
         }
         let ranges = u32::try_from(request.keyspace.ranges.len()).unwrap_or(u32::MAX);
         let lifetime = self
-            .node()
+            .node
             .scaled_timeout(ALLOWANCE_LIFETIME_PER_RANGE * ranges);
         for limit in &request.limits {
             let amount = sizes.growth_max(limit);

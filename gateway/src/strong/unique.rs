@@ -32,11 +32,11 @@ use quorate_types::query::{IndexPlace, Term, TermSpan};
 use quorate_types::{KeyInterval, boxed_future};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
+use crate::routing::RANGE_CONCURRENCY_MAX;
 use crate::routing::leader::AttemptError;
-use crate::strong::scan::RANGE_CONCURRENCY_MAX;
+use crate::strong::StrongPath;
 use crate::strong::shared_quota::{QuotaRequest, has_shared_quotas};
 
 /// Maximum initial backoff after a conflict with another write's claim. It doubles with each retry.
@@ -194,11 +194,11 @@ pub(crate) fn is_unchecked(proposed: &CommittedProposal) -> bool {
     proposed.applied.outcome == ApplyOutcome::Refused(ApplyRefusal::Unchecked)
 }
 
-impl Gateway {
+impl StrongPath {
     /// Whether a range's puts must be checked against other ranges before they are proposed.
     pub(crate) fn needs_check(&self, group: &Group) -> bool {
         group.applied().guard != 0
-            || group.has_quotas() && has_shared_quotas(&self.node().catalog(), group)
+            || group.has_quotas() && has_shared_quotas(&self.node.catalog(), group)
     }
 
     /// Checks and proposes a single-range write, and retries until the log accepts the check as valid.
@@ -226,8 +226,8 @@ impl Gateway {
     /// Sleeps for a randomized exponential backoff.
     pub(crate) async fn back_off(&self, tries: u32, deadline: Instant) {
         let longest =
-            self.node().scaled_timeout(BACKOFF_INITIAL) * (1 << tries.min(BACKOFF_DOUBLINGS_MAX));
-        let pause = longest.mul_f64(self.node().random() as f64 / u64::MAX as f64);
+            self.node.scaled_timeout(BACKOFF_INITIAL) * (1 << tries.min(BACKOFF_DOUBLINGS_MAX));
+        let pause = longest.mul_f64(self.node.random() as f64 / u64::MAX as f64);
         tokio::time::sleep_until(deadline.min(Instant::now() + pause)).await;
     }
 
@@ -242,9 +242,9 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<Option<CommittedProposal>, AttemptError> {
         let guard = group.applied().guard;
-        let mut catalog = self.node().catalog();
+        let mut catalog = self.node.catalog();
         if catalog.epoch() < epoch_of(guard) {
-            catalog = self.newest_or_local_catalog(deadline).await;
+            catalog = self.router.newest_or_local_catalog(deadline).await;
         }
         let found = catalog.range(group.range_id());
         let Some((keyspace, _)) = found.filter(|_| catalog.epoch() >= epoch_of(guard)) else {
@@ -353,14 +353,14 @@ impl Gateway {
         request: FindHolders,
         deadline: Instant,
     ) -> Result<wire::Holders, AttemptError> {
-        let mut catalog = self.node().catalog();
+        let mut catalog = self.node.catalog();
         let is_known_index = |item: &wire::Claim| {
             catalog
                 .indexes()
                 .any(|(_, known)| known.engine_index.id == item.index)
         };
         if catalog.epoch() < request.epoch && !request.claims.iter().all(is_known_index) {
-            catalog = self.newest_or_local_catalog(deadline).await;
+            catalog = self.router.newest_or_local_catalog(deadline).await;
         }
         let mut lookups = Vec::with_capacity(request.claims.len());
         for (number, wire_claim) in (0..).zip(request.claims) {

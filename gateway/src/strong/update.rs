@@ -9,11 +9,11 @@ use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::causal::Dots;
 use quorate_types::{Effect, Operation, Revision, boxed_future};
 
-use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
 use crate::request::key::KeyRef;
+use crate::strong::StrongPath;
 use crate::strong::write::CommittedWrite;
 
 /// The ID of an update, in the form `NODE.INCARNATION:COUNTER` that programs expect at every level. It is the
@@ -22,7 +22,7 @@ fn write_id_of(revision: Revision) -> String {
     format!("0.{}:{}", revision.0 / 1_000_000, revision.0 % 1_000_000)
 }
 
-impl Gateway {
+impl StrongPath {
     /// Commits a validated update, and returns the key's value at the update's revision. `ttl` is in
     /// microseconds; zero: none.
     ///
@@ -30,7 +30,7 @@ impl Gateway {
     ///
     /// See [`GatewayError`]; the outcome is unknown only where the error says so.
     #[boxed_future]
-    pub(crate) async fn linearizable_update(
+    pub(crate) async fn update(
         &self,
         keyspace: &KeyspaceView,
         request: &v1::UpdateRequest,
@@ -52,7 +52,9 @@ impl Gateway {
             user_key: &request.key,
             key: write.key.clone(),
         };
-        let seen = self.decode_context(&key_ref, request.context.as_ref())?;
+        let seen = self
+            .causality
+            .decode_context(&key_ref, request.context.as_ref())?;
         if let Some(seen) = seen.as_ref().filter(|_| context.forwarded.is_none()) {
             self.commit_seen(&key_ref, seen, &write.context).await;
         }
@@ -82,9 +84,12 @@ impl Gateway {
     /// Tries to commit the tentative writes in a client's context: the log can replace only the parts that it has.
     async fn commit_seen(&self, key_ref: &KeyRef<'_>, seen: &Dots, context: &Context) {
         let (range, key) = (key_ref.range.id, &key_ref.key);
-        let group = self.node().group(range);
+        let group = self.node.group(range);
         if group.is_none_or(|group| !group.uncommitted(Some(key), seen).is_empty())
-            && let Err(error) = self.eventual().fence(range, key, context.deadline).await
+            && let Err(error) = self
+                .eventual_store
+                .fence(range, key, context.deadline)
+                .await
         {
             tracing::debug!(%range, %error, "failed to fence the context of an update");
         }
@@ -120,12 +125,18 @@ impl Gateway {
                     .state
             }
         };
-        let source = self.context_source(group.range_id(), state.live());
-        receipt.context = self.seal_context(key_ref, state.context(), source);
-        receipt.siblings =
-            u32::try_from(self.count_siblings(key_ref.keyspace, &state)).unwrap_or(u32::MAX);
+        let source = self
+            .causality
+            .context_source(group.range_id(), state.live());
+        receipt.context = self
+            .causality
+            .seal_context(key_ref, state.context(), source);
+        receipt.siblings = u32::try_from(self.causality.count_siblings(key_ref.keyspace, &state))
+            .unwrap_or(u32::MAX);
         Ok(v1::UpdateResponse {
-            typed: self.resulting_typed_value(key_ref.keyspace, &state)?,
+            typed: self
+                .causality
+                .resulting_typed_value(key_ref.keyspace, &state)?,
             receipt: Some(receipt),
             dot,
         })

@@ -10,29 +10,26 @@ use quorate_proto::internal::{self, Command, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
 use quorate_raft::{CommittedProposal, Group, ProposeError};
-use quorate_types::causal::WriteError;
+use quorate_types::causal::{Binding, Context as Seen, Dots, WriteError};
 use quorate_types::limits::{LEASE_KEYS_MAX, LEASES_MAX};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{
-    KeyspaceOptions, LeaseId, Operation, RESERVED_PREFIX, RangeId, RequestHandle, Revision,
-    boxed_future,
+    KeyspaceOptions, LeaseId, Mode, Operation, RESERVED_PREFIX, RangeId, RequestHandle, Revision,
 };
 
-use crate::gateway::Gateway;
+use crate::causality::session::{Observed, Session};
 use crate::planted_bugs;
-use crate::request::consistency::{self, EventualPlan, WritePlan};
+use crate::request::consistency;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::{from_engine_error, prefix_quota_message, unexpected_outcome};
-use crate::request::key::{KeyRef, keyspace, range_of};
-use crate::request::lease;
+use crate::request::key::{KeyRef, identity_of, range_of};
 use crate::request::receipt::{Timing, receipt};
 use crate::request::request_ids::{WriteId, command_with_id, handle, request_id_to_wire};
 use crate::request::response::{OperationResponse, key_value};
-use crate::request::validate;
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::{AttemptError, RouteParams};
-use crate::strong::session::{Observed, Session};
+use crate::strong::StrongPath;
 use crate::strong::unique::is_unchecked;
 
 /// The parameters of a write other than its operation.
@@ -96,31 +93,7 @@ pub(crate) fn check_put_allowed(key: &[u8], options: &KeyspaceOptions) -> Result
     .into())
 }
 
-impl Gateway {
-    /// The client's request ID, or a new one if it sent none.
-    pub fn resolve_write_id(&self, id: Option<&v1::RequestId>) -> Result<WriteId, GatewayError> {
-        let Some(id) = id else {
-            return Ok(self.request_ids().next(self.node().clock()));
-        };
-        validate::request_id(id)?;
-        Ok(WriteId::from_wire(id, self.node().expiry_clock()))
-    }
-
-    /// Validates the level of a write, and shortens its deadline to the level's budget.
-    pub(crate) fn write_context(
-        keyspace: &KeyspaceView,
-        operation: Operation,
-        consistency: Option<&v1::Consistency>,
-        context: Context,
-    ) -> Result<Context, GatewayError> {
-        let mode = keyspace.options.mode;
-        let budget = consistency::write_budget(&keyspace.name, mode, operation, consistency)?;
-        Ok(match budget {
-            Some(budget) => context.until(context.arrived + budget),
-            None => context,
-        })
-    }
-
+impl StrongPath {
     pub(super) fn prepare_write<'a>(
         &self,
         keyspace: &'a KeyspaceView,
@@ -129,14 +102,14 @@ impl Gateway {
         id: Option<&v1::RequestId>,
         context: Context,
     ) -> Result<Write<'a>, GatewayError> {
-        let context = Self::write_context(keyspace, operation, consistency, context)?;
-        let session = self.session(keyspace, consistency)?;
+        let context = write_context(keyspace, operation, consistency, context)?;
+        let session = self.causality.session(keyspace, consistency)?;
         let (range, key) = range_of(keyspace, key, &context)?;
         let reads_state = operation != Operation::Write;
         Ok(Write {
             range,
             key,
-            write_id: self.resolve_write_id(id)?,
+            write_id: self.causality.resolve_write_id(id)?,
             session,
             reads_state,
             leases: Vec::new(),
@@ -164,7 +137,9 @@ impl Gateway {
             let (session, until) = (&write.session, write.context.deadline);
             let key = (!write.key.is_empty()).then_some(&write.key[..]);
             let missing = if write.reads_state {
-                let waiting = self.await_session_commits(&group, key, session, until);
+                let waiting = self
+                    .causality
+                    .await_session_commits(&group, key, session, until);
                 waiting.await.map_err(AttemptError::Retryable)?
             } else {
                 String::new()
@@ -196,7 +171,7 @@ impl Gateway {
                 error => AttemptError::Rejected(error),
             })
         };
-        let response = self.route(&route, serve_local, request).await?;
+        let response = self.router.route(&route, serve_local, request).await?;
         if !write.leases.is_empty() {
             self.confirm_leases(write, true).await;
         }
@@ -205,7 +180,7 @@ impl Gateway {
 
     /// The error for the exhausted quota that `message` describes, or of the keyspace if that is `None`.
     fn quota_exceeded(&self, range: RangeId, message: Option<String>) -> GatewayError {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let keyspace = catalog.range(range).map(|(keyspace, _)| keyspace);
         let keyspace_name = keyspace.map_or(String::new(), |k| k.name.clone());
         let message = match (message, keyspace.and_then(|k| k.options.quota_bytes)) {
@@ -295,7 +270,7 @@ impl Gateway {
         };
         let rung = consistency::write_rung_to_wire();
         let mut receipt = receipt(
-            self.node_id(),
+            self.node.node_id(),
             group,
             rung,
             applied.revision,
@@ -321,45 +296,15 @@ impl Gateway {
         })
     }
 
-    /// Writes one key.
-    ///
-    /// # Errors
-    ///
-    /// See [`GatewayError`]; the outcome is unknown only where the error says so.
-    #[boxed_future]
+    /// Puts a key through its range's log. `ttl` is in microseconds; zero: none.
     pub(crate) async fn put(
         &self,
+        keyspace: &KeyspaceView,
+        ttl: u64,
         request: &v1::PutRequest,
         context: Context,
     ) -> Result<v1::PutResponse, GatewayError> {
-        let catalog = self.node().catalog();
-        let keyspace = keyspace(&catalog, &request.keyspace)?;
-        let options = &keyspace.options;
         let level_request = (Operation::Write, request.consistency.as_ref());
-        validate::key("key", &request.key, options)?;
-        validate::value("value", &request.value, options)?;
-        check_put_allowed(&request.key, options)?;
-        self.schemas()
-            .check(options, context.deadline, |checker| {
-                checker.value("value", &request.key, &request.value)
-            })
-            .await?;
-        let ttl = validate::put_ttl(
-            "ttl_ms",
-            request.ttl_ms,
-            &request.key,
-            request.lease,
-            options,
-        )?;
-        self.fence(keyspace, &request.key, level_request.1, &context)
-            .await?;
-        lease::check(keyspace, request.lease)?;
-        if let Some(plan) = eventual_plan(keyspace, level_request.1)? {
-            lease::reject_eventual(request.lease)?;
-            return self
-                .eventual_put(keyspace, &plan, ttl, request, context)
-                .await;
-        }
         let id = request.request_id.as_ref();
         let mut write = self.prepare_write(keyspace, &request.key, level_request, id, context)?;
         let attach = self.attach(keyspace, &mut write, request.lease).await?;
@@ -398,6 +343,7 @@ impl Gateway {
                     key: write.key.clone(),
                 };
                 committed.receipt.context = self
+                    .causality
                     .committed_key_view(&key_ref, committed.group)?
                     .context();
             }
@@ -410,30 +356,13 @@ impl Gateway {
         self.commit_write(&write, operation, respond, resend).await
     }
 
-    /// Deletes one key, or runs one step of a prefix deletion.
-    ///
-    /// # Errors
-    ///
-    /// `COMPARE_FAILED` if `if_revision` does not match; else see [`GatewayError`].
-    #[boxed_future]
+    /// Deletes a key through its range's log.
     pub(crate) async fn delete(
         &self,
-        request: v1::DeleteRequest,
+        keyspace: &KeyspaceView,
+        request: &v1::DeleteRequest,
         context: Context,
     ) -> Result<v1::DeleteResponse, GatewayError> {
-        if request.prefix {
-            return self.delete_prefix(request, context).await;
-        }
-        let catalog = self.node().catalog();
-        let keyspace = keyspace(&catalog, &request.keyspace)?;
-        let options = &keyspace.options;
-        validate::key("key", &request.key, options)?;
-        if !request.page_token.is_empty() {
-            return Err(GatewayError::field(
-                "page_token",
-                "a page token is only allowed when deleting a prefix",
-            ));
-        }
         let expected = Revision(request.if_revision);
         let kind = if expected.is_none() {
             Operation::Write
@@ -441,15 +370,6 @@ impl Gateway {
             Operation::CompareAndSet
         };
         let level_request = (kind, request.consistency.as_ref());
-        self.fence(keyspace, &request.key, level_request.1, &context)
-            .await?;
-        if expected.is_none()
-            && let Some(plan) = eventual_plan(keyspace, level_request.1)?
-        {
-            return self
-                .eventual_delete(keyspace, &plan, &request, context)
-                .await;
-        }
         let id = request.request_id.as_ref();
         let mut write = self.prepare_write(keyspace, &request.key, level_request, id, context)?;
         let seen =
@@ -470,46 +390,16 @@ impl Gateway {
         self.commit_write(&write, operation, respond, resend).await
     }
 
-    /// Writes one key if its current state is the expected one.
-    ///
-    /// # Errors
-    ///
-    /// See [`GatewayError`]. A failed condition is not an error here.
-    #[boxed_future]
+    /// Writes `value`, or the `siblings` of a rewrite, if the key is in the state that the request expects.
     pub(crate) async fn compare_and_set(
         &self,
-        request: v1::CompareAndSetRequest,
+        keyspace: &KeyspaceView,
+        ttl: u64,
+        request: &v1::CompareAndSetRequest,
+        value: Bytes,
+        siblings: Vec<v1::SavedValue>,
         context: Context,
     ) -> Result<v1::CompareAndSetResponse, GatewayError> {
-        let catalog = self.node().catalog();
-        let keyspace = keyspace(&catalog, &request.keyspace)?;
-        let relaxed = context
-            .is_rewrite
-            .then(|| validate::for_rewrite(&keyspace.options));
-        let options = relaxed.as_ref().unwrap_or(&keyspace.options);
-        let (value, siblings) = if context.is_rewrite {
-            rewritten_values(&request.value)?
-        } else {
-            (request.value.clone(), Vec::new())
-        };
-        validate::key("key", &request.key, options)?;
-        validate::value("value", &value, options)?;
-        check_put_allowed(&request.key, options)?;
-        self.schemas()
-            .check(options, context.deadline, |checker| {
-                checker.value("value", &request.key, &request.value)
-            })
-            .await?;
-        validate::expect("expect", request.expect.as_ref())?;
-        let ttl = validate::put_ttl(
-            "ttl_ms",
-            request.ttl_ms,
-            &request.key,
-            request.lease,
-            options,
-        )?;
-        let fence = request.consistency.as_ref();
-        self.fence(keyspace, &request.key, fence, &context).await?;
         let level_request = (Operation::CompareAndSet, request.consistency.as_ref());
         let id = request.request_id.as_ref();
         let mut write = self.prepare_write(keyspace, &request.key, level_request, id, context)?;
@@ -547,27 +437,50 @@ impl Gateway {
         };
         self.commit_write(&write, operation, respond, resend).await
     }
-}
 
-/// Decodes the value of a [rewrite](Context::is_rewrite) into either a single value or siblings.
-fn rewritten_values(row: &Bytes) -> Result<(Bytes, Vec<v1::SavedValue>), GatewayError> {
-    let row: v1::SavedRow = prost::Message::decode(row.clone()).unwrap_or_default();
-    match row.values.len() {
-        0 => Err(GatewayError::internal("invalid values in a rewrite")),
-        1 => Ok((row.values[0].payload.clone(), Vec::new())),
-        _ => Ok((Bytes::new(), row.values)),
-    }
-}
-
-/// The plan of a write that the eventual store may serve; `None`: only the log serves it.
-fn eventual_plan(
-    keyspace: &KeyspaceView,
-    consistency: Option<&v1::Consistency>,
-) -> Result<Option<EventualPlan>, GatewayError> {
-    let mode = keyspace.options.mode;
-    match consistency::write_plan(&keyspace.name, mode, Operation::Write, consistency)? {
-        WritePlan::Strong(_) => Ok(None),
-        WritePlan::Eventual(plan) => Ok(Some(plan)),
+    /// The dots that the client of a strong write has seen, encoded for the log entry. They come from its
+    /// causal context, or else from its session. Sets `write.reads_state` if the write must wait for the session's writes.
+    pub(crate) fn encode_seen_dots(
+        &self,
+        keyspace: &KeyspaceView,
+        user_key: &Bytes,
+        sealed: Option<&Bytes>,
+        write: &mut Write<'_>,
+    ) -> Result<Bytes, GatewayError> {
+        let is_mixed = keyspace.options.mode == Mode::Mixed;
+        let Some(sealed) = sealed else {
+            let range = write.range.id;
+            let uncommitted = |dots: Dots| match self.node.group(range) {
+                Some(group) => group.uncommitted(None, &dots),
+                None => dots,
+            };
+            let (seen, must_wait) =
+                write
+                    .session
+                    .before_strong_write(range, &write.key, uncommitted);
+            write.reads_state |= must_wait;
+            return Ok(if seen.is_empty() {
+                Bytes::new()
+            } else {
+                seen.to_bytes()
+            });
+        };
+        if !is_mixed {
+            let problem = "a context requires a keyspace in mixed or eventual mode";
+            return Err(GatewayError::field("context", problem));
+        }
+        let binding = identity_of(keyspace);
+        let binding = Binding {
+            cluster: self.node.cluster().as_bytes(),
+            keyspace: &binding,
+            key: user_key,
+        };
+        if sealed.is_empty() {
+            return Ok(Dots::new().to_bytes());
+        }
+        let seen = Seen(sealed.clone()).open(&binding);
+        // Committed values are replaced anyway, but those that the client had not seen are counted.
+        Ok(seen.map_err(EventualError::from)?.to_bytes())
     }
 }
 
@@ -704,5 +617,20 @@ fn compare_and_set_response(
         },
         current: current.map(|version| key_value(user_key.clone(), version)),
         receipt: Some(committed.receipt),
+    })
+}
+
+/// Validates the level of a write, and shortens its deadline to the level's budget.
+pub(crate) fn write_context(
+    keyspace: &KeyspaceView,
+    operation: Operation,
+    consistency: Option<&v1::Consistency>,
+    context: Context,
+) -> Result<Context, GatewayError> {
+    let mode = keyspace.options.mode;
+    let budget = consistency::write_budget(&keyspace.name, mode, operation, consistency)?;
+    Ok(match budget {
+        Some(budget) => context.until(context.arrived + budget),
+        None => context,
     })
 }

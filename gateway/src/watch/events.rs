@@ -26,11 +26,11 @@ use super::tentative::{
     tentative_request_from_wire,
 };
 use super::{MESSAGE_BYTES_MAX, interval_within, position_from_wire, position_to_wire};
-use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
 use crate::request::key::KeyRef;
 use crate::request::response::key_value;
+use crate::watch::Watches;
 
 /// Maximum time that a peer may ask this node to wait for events.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -139,7 +139,7 @@ impl<'a> RangeRead<'a> {
     }
 }
 
-impl Gateway {
+impl Watches {
     /// Serves another gateway's request for events from a local replica.
     pub(crate) async fn serve_peer_events(
         &self,
@@ -166,7 +166,7 @@ impl Gateway {
         range: RangeId,
         request: EventsRequest,
     ) -> Result<Page, GatewayError> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let keyspace = crate::request::key::any_keyspace(&catalog, &request.keyspace)?;
         let moved = GatewayError::RangeMoved { range };
         let view = keyspace.ranges.iter().find(|view| view.id == range);
@@ -178,7 +178,7 @@ impl Gateway {
             start: request.start,
             end: request.end,
             after: request.after.as_ref().map(position_from_wire),
-            events_max: clamp(request.events_max, self.admission().watch_events_max()),
+            events_max: clamp(request.events_max, self.admission.watch_events_max()),
             bytes_max: clamp(request.bytes_max, MESSAGE_BYTES_MAX),
             no_puts: request.no_puts,
             no_deletes: request.no_deletes,
@@ -222,7 +222,7 @@ impl Gateway {
                 first: Revision(restore.ended.0 + 1),
             });
         }
-        let group = self.node().group(range.id).filter(|it| !it.is_filling());
+        let group = self.node.group(range.id).filter(|it| !it.is_filling());
         let group = group.ok_or(GatewayError::RangeMoved { range: range.id })?;
         self.local_events(&group, (keyspace, range), request, until)
             .await
@@ -344,8 +344,8 @@ impl Gateway {
                 Ok((Vec::new(), EventPosition::after(at.closed), true))
             }
             WindowRead::Behind => {
-                let history = &self.watches().catch_up;
-                let events_max = self.admission().watch_events_max() * HISTORY_READ_MESSAGES;
+                let history = &self.limits.catch_up;
+                let events_max = self.admission.watch_events_max() * HISTORY_READ_MESSAGES;
                 let read =
                     history.read(group, position, at.closed, events_max, range_read.wanted());
                 let (events, next) = read.await?;
@@ -393,7 +393,7 @@ impl Gateway {
     fn is_position_stale(&self, group: &Group, keyspace: &KeyspaceView) -> bool {
         let history = keyspace.options.history;
         let age = self
-            .node()
+            .node
             .now()
             .saturating_duration_since(Timestamp(group.closed().0));
         !history.is_zero() && age > history / ADVANCES_PER_HISTORY
@@ -406,7 +406,7 @@ impl Gateway {
         keyspace: &KeyspaceView,
         request: &PageRequest,
     ) -> bool {
-        let oldest = self.node().now().saturating_sub(PROMPT_POSITION_AGE_MAX);
+        let oldest = self.node.now().saturating_sub(PROMPT_POSITION_AGE_MAX);
         keyspace.options.api == Api::Quorate
             && request.wait <= PROMPT_PROGRESS_INTERVAL
             && !is_planted(Bug::CopyWaitsForIdleRanges)
@@ -415,16 +415,16 @@ impl Gateway {
 
     /// Advances the range's closed timestamp to a recent time.
     async fn advance_closed_timestamp(&self, group: &Group) -> Result<(), ReadError> {
-        let recent = self.node().now().saturating_sub(CLOCK_OFFSET_MAX);
+        let recent = self.node.now().saturating_sub(CLOCK_OFFSET_MAX);
         let limit = Instant::now() + POSITION_TIMEOUT;
         group.close_at(Revision(recent.0), limit).await
     }
 
     /// Whether the local replica cannot reach a leader that has a quorum, or its disk is stalled.
     fn is_isolated(&self, group: &Group) -> bool {
-        !self.node().has_working_leader(group)
-            || self.node().is_disk_stalled()
-            || self.node().is_disk_bypassed()
+        !self.node.has_working_leader(group)
+            || self.node.is_disk_stalled()
+            || self.node.is_disk_bypassed()
     }
 
     /// Converts events to protobuf, as many as fit into a message together with their previous values.
@@ -505,10 +505,11 @@ impl Gateway {
                 };
                 // Evaluate it at its commit time, even if values have expired since.
                 let view = self
+                    .causality
                     .version_view_at(
                         &key_ref,
                         Some(version),
-                        self.node().expiry_clock().rewound_to(revision.into()),
+                        self.node.expiry_clock().rewound_to(revision.into()),
                     )?
                     .truncate_for_event();
                 let mut entry = view.entry.unwrap_or_else(|| v1::KeyValue {

@@ -26,21 +26,31 @@ mod task;
 mod tentative;
 mod uncommitted;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_eventual::EventualNode;
 use quorate_proto::v1;
-use quorate_raft::EventPosition;
+use quorate_raft::{EventPosition, RaftNode};
 use quorate_types::{
     KeyInterval, KeyspaceOptions, Mode, Partitioning, RangeId, Revision, prefix_end, user_interval,
 };
 
+use self::positions::RangeCursor;
+use crate::access::Authorizer;
+use crate::causality::Causality;
+use crate::lifecycle::Lifecycle;
+use crate::request::admission::Admission;
 use crate::request::errors::GatewayError;
 use crate::request::validate;
+use crate::routing::Router;
+use crate::secrets::Secrets;
+use crate::state::watch::limits::WatchLimits;
+use crate::strong::read_point::ReadPoints;
 
 pub use self::events::{Page, PageRequest};
-use self::positions::RangeCursor;
 pub use self::stream::WatchService;
 
 /// A message ends with the event that brings its keys and values to this size.
@@ -239,5 +249,33 @@ fn position_to_wire(range: RangeId, position: &EventPosition) -> v1::WatchPositi
         range: range.0,
         revision: position.revision.0,
         key: position.key.clone(),
+    }
+}
+
+/// Runs this node's watches, and serves events to those of other nodes.
+pub struct Watches {
+    pub(crate) node: RaftNode,
+    pub(crate) eventual_store: EventualNode,
+    pub(crate) admission: Admission,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) causality: Arc<Causality>,
+    pub(crate) read_points: Arc<ReadPoints>,
+    pub(crate) secrets: Arc<Secrets>,
+    pub(crate) authorizer: Arc<Authorizer>,
+    /// The open watches and their limits.
+    pub(crate) limits: WatchLimits,
+}
+
+impl std::fmt::Debug for Watches {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Watches").finish_non_exhaustive()
+    }
+}
+
+impl Watches {
+    /// The open watches and their limits.
+    pub fn limits(&self) -> &WatchLimits {
+        &self.limits
     }
 }

@@ -16,10 +16,10 @@ use super::events::{Page, PageRequest};
 use super::positions::KEYSPACE_BYTES;
 use super::tentative::{TentativeRequest, tentative_progress_from_wire, tentative_request_to_wire};
 use super::{WatchSpec, position_from_wire, position_to_wire};
-use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::routing::attempt::{Policy, Prefer};
 use crate::routing::leader::AttemptError;
+use crate::watch::Watches;
 
 /// Maximum time that a replica is asked to wait for events before it reports its progress.
 const WAIT_MAX: Duration = Duration::from_secs(10);
@@ -49,7 +49,7 @@ fn classify_error(error: GatewayError) -> AttemptError {
     }
 }
 
-impl Gateway {
+impl Watches {
     /// The next events of a range after a position, from any replica. Returns an empty page if none arrive in
     /// time.
     #[boxed_future]
@@ -66,10 +66,12 @@ impl Gateway {
             hint: None,
         };
         loop {
-            let catalog = self.node().catalog();
+            let catalog = self.node.catalog();
             let (keyspace, view) =
                 find_watched_range(catalog.keyspace(&spec.keyspace), spec, range)?;
-            let mut search = self.search(view, Policy::single_round(Prefer::AnyReplica));
+            let mut search = self
+                .router
+                .search(view, Policy::single_round(Prefer::AnyReplica));
             let mut isolated_page = None;
             while let Some(node) = search.next().await {
                 match self.fetch_page(node, (keyspace, view), page_request).await {
@@ -77,8 +79,8 @@ impl Gateway {
                         isolated_page = Some(page)
                     }
                     Ok(page) => {
-                        if node != self.node_id() {
-                            self.record_served_by(range, node);
+                        if node != self.node.node_id() {
+                            self.router.record_served_by(range, node);
                         }
                         return Ok(page);
                     }
@@ -104,7 +106,7 @@ impl Gateway {
         (keyspace, range): (&KeyspaceView, &RangeView),
         page_request: &PageRequest,
     ) -> Result<Page, AttemptError> {
-        if node != self.node_id() {
+        if node != self.node.node_id() {
             return self
                 .fetch_remote_page(node, keyspace, range.id, page_request)
                 .await;
@@ -144,7 +146,7 @@ impl Gateway {
                 .map(tentative_request_to_wire),
         };
         let call = self
-            .node()
+            .node
             .call_peer(node, range, request, wait + RESPONSE_GRACE);
         let response = call.await.map_err(|_| {
             AttemptError::Retryable(GatewayError::NoLeader {
@@ -179,7 +181,7 @@ impl Gateway {
                 range: id, hint, ..
             } => GatewayError::NoLeader {
                 range: id,
-                missing: self.unreachable_replicas(range),
+                missing: self.router.unreachable_replicas(range),
                 hint,
             },
             other => other,

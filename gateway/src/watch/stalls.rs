@@ -15,9 +15,9 @@ use quorate_types::RangeId;
 use tokio::time::Instant;
 
 use super::WatchSpec;
-use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::routing::attempt::has_majority;
+use crate::watch::Watches;
 
 /// Longer than an election. Detecting a partition takes up to 3 s more.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -33,10 +33,10 @@ pub(super) struct Stalls {
 }
 
 impl Stalls {
-    pub(super) fn new(gateway: &Gateway) -> Stalls {
+    pub(super) fn new(watches: &Watches) -> Stalls {
         Stalls {
             since: BTreeMap::new(),
-            last_in_majority: gateway.is_in_majority().then(Instant::now),
+            last_in_majority: watches.is_in_majority().then(Instant::now),
         }
     }
 
@@ -66,11 +66,11 @@ impl Stalls {
     /// The transient error that ends the watch: `NO_MAJORITY` or `NO_LEADER`.
     pub(super) fn check(
         &mut self,
-        gateway: &Gateway,
+        watches: &Watches,
         spec: &WatchSpec,
         mut ranges: impl Iterator<Item = RangeId> + Clone,
     ) -> Result<(), GatewayError> {
-        if gateway.is_in_majority() {
+        if watches.is_in_majority() {
             self.last_in_majority = Some(Instant::now());
         }
         // A client that has moved to another node of the same minority should not wait again.
@@ -88,24 +88,24 @@ impl Stalls {
         } else {
             None
         };
-        stalled.map_or(Ok(()), |range| Err(gateway.stall_error(range)))
+        stalled.map_or(Ok(()), |range| Err(watches.stall_error(range)))
     }
 }
 
-impl Gateway {
+impl Watches {
     fn is_in_majority(&self) -> bool {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let nodes = catalog.nodes().iter().filter(|node| !node.removed);
-        let routable = nodes.clone().filter(|it| self.node().is_routable(it.id));
+        let routable = nodes.clone().filter(|it| self.node.is_routable(it.id));
         routable.count() * 2 > nodes.count()
     }
 
     fn stall_error(&self, range: RangeId) -> GatewayError {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let Some((_, view)) = catalog.range(range) else {
             return GatewayError::RangeMoved { range };
         };
-        let missing = self.unreachable_replicas(view);
+        let missing = self.router.unreachable_replicas(view);
         if has_majority(view, &missing) {
             GatewayError::NoLeader {
                 range,

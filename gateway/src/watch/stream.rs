@@ -1,6 +1,7 @@
 //! The `Watch` service: opens the stream of one watch, and starts the task that fills it.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll, ready};
 use std::time::Duration;
 
@@ -18,12 +19,13 @@ use super::resume::start_positions;
 use super::stalls::Stalls;
 use super::task::WatchTask;
 use crate::access::Principal;
-use crate::gateway::Gateway;
 use crate::request::context::address_of;
 use crate::request::errors::GatewayError;
 use crate::request::fields::default_keyspace;
 use crate::request::key::keyspace;
+use crate::secrets::Secrets;
 use crate::state::watch::limits::WatchPermit;
+use crate::watch::Watches;
 
 /// Default interval between progress notifications.
 const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
@@ -35,21 +37,21 @@ const STORED_VALUES_HEADER: &str = "quorate-stored-values";
 /// The `Watch` service of one node.
 #[derive(Clone, Debug)]
 pub struct WatchService {
-    gateway: Gateway,
+    watches: Arc<Watches>,
 }
 
 impl WatchService {
-    /// Creates the service for a gateway.
-    pub fn new(gateway: Gateway) -> WatchService {
-        WatchService { gateway }
+    /// Creates the service for a node's watches.
+    pub fn new(watches: Arc<Watches>) -> WatchService {
+        WatchService { watches }
     }
 }
 
 /// The messages of one watch.
 pub struct WatchMessages {
     queue: mpsc::Receiver<Result<v1::WatchResponse, Status>>,
-    /// The gateway that decrypts secrets; `None`: values are returned as stored.
-    decryptor: Option<Gateway>,
+    /// Decrypts secrets; `None`: values are returned as stored.
+    decryptor: Option<Arc<Secrets>>,
 }
 
 impl Stream for WatchMessages {
@@ -57,8 +59,8 @@ impl Stream for WatchMessages {
 
     fn poll_next(mut self: Pin<&mut Self>, task: &mut TaskContext<'_>) -> Poll<Option<Self::Item>> {
         let mut next = ready!(self.queue.poll_recv(task));
-        if let (Some(gateway), Some(Ok(message))) = (&self.decryptor, &mut next)
-            && let Err(error) = gateway.open_events(message)
+        if let (Some(secrets), Some(Ok(message))) = (&self.decryptor, &mut next)
+            && let Err(error) = secrets.open_events(message)
         {
             next = Some(Err(error.into()));
         }
@@ -76,31 +78,33 @@ impl Watch for WatchService {
     ) -> Result<Response<WatchMessages>, Status> {
         default_keyspace(&mut request.get_mut().keyspace);
         let principal = Principal::from_extensions(request.extensions());
-        self.gateway.authorize(&principal, request.get_ref())?;
+        self.watches
+            .authorizer
+            .authorize(&principal, request.get_ref())?;
         let connection = address_of(request.extensions());
-        let permit = self.gateway.watches().open(connection)?;
+        let permit = self.watches.limits.open(connection)?;
         let name = &request.get_ref().keyspace;
-        self.gateway.learn_keyspace(name).await;
+        self.watches.router.learn_keyspace(name).await;
         // With a stale catalog, the watch would resume in an ancestor and repeat its successors' events.
         let positions = request.get_ref().positions.iter();
         if let Some(newest_range) = positions.map(|position| RangeId(position.range)).max() {
-            self.gateway.learn_range(newest_range).await?;
+            self.watches.router.learn_range(newest_range).await?;
         }
         let decrypts = !request.metadata().contains_key(STORED_VALUES_HEADER);
-        let stalls = Some(Stalls::new(&self.gateway));
+        let stalls = Some(Stalls::new(&self.watches));
         let mut messages = self
-            .gateway
+            .watches
             .start_watch(request.into_inner(), permit, stalls)?;
-        messages.decryptor = decrypts.then(|| self.gateway.clone());
+        messages.decryptor = decrypts.then(|| self.watches.secrets.clone());
         Ok(Response::new(messages))
     }
 }
 
-impl Gateway {
+impl Watches {
     /// Starts a watch for this process, which ends when the returned stream is dropped. Secrets stay encrypted.
     /// The caller cannot move to another node, so the watch stays open while its replicas have no leader.
     pub fn watch(
-        &self,
+        self: &Arc<Self>,
         request: v1::WatchRequest,
         permit: WatchPermit,
     ) -> Result<WatchMessages, GatewayError> {
@@ -108,19 +112,19 @@ impl Gateway {
     }
 
     fn start_watch(
-        &self,
+        self: &Arc<Self>,
         request: v1::WatchRequest,
         mut permit: WatchPermit,
         stalls: Option<Stalls>,
     ) -> Result<WatchMessages, GatewayError> {
-        if self.is_stopping() {
+        if self.lifecycle.is_stopping() {
             return Err(GatewayError::Stopping);
         }
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         let interval = progress_interval(request.progress_interval_ms)?;
         let spec = WatchSpec::from_request(&request, keyspace, interval)?;
-        let check_revision = |revision| self.check_not_in_future(revision);
+        let check_revision = |revision| self.read_points.check_not_in_future(revision);
         let mut starts = start_positions(&request, keyspace, &spec, check_revision)?;
         permit.add_ranges(starts.len())?;
         if is_planted(Bug::WatchForgetsPositions) && !request.positions.is_empty() {

@@ -29,12 +29,12 @@ use super::stalls::{STALL_CHECK_INTERVAL, Stalls};
 use super::tentative::TentativeRequest;
 use super::uncommitted::UncommittedWrites;
 use super::{StartPositions, WatchSpec};
-use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
+use crate::watch::Watches;
 
 /// The state of a running watch.
 pub(super) struct WatchTask {
-    gateway: Gateway,
+    watches: Arc<Watches>,
     spec: Arc<WatchSpec>,
     ranges: Vec<RangeCursor>,
     /// For each range, the position in its tentative events.
@@ -83,13 +83,13 @@ fn ticks(period: Duration) -> Interval {
 
 impl WatchTask {
     pub(super) fn new(
-        gateway: Gateway,
+        watches: Arc<Watches>,
         spec: WatchSpec,
         starts: StartPositions,
         stalls: Option<Stalls>,
     ) -> WatchTask {
         WatchTask {
-            gateway,
+            watches,
             tentative_positions: vec![None; starts.len()],
             uncommitted: UncommittedWrites::default(),
             // A keyspace without a log has no positions.
@@ -113,7 +113,7 @@ impl WatchTask {
 
     /// Sends messages until the client disconnects, or until one is an error.
     pub(super) async fn run(mut self, sender: mpsc::Sender<Result<v1::WatchResponse, Status>>) {
-        let mut stopping = self.gateway.watch_stop();
+        let mut stopping = self.watches.lifecycle.watch_stop();
         self.follow(0..self.ranges.len());
         loop {
             // Backpressure: request nothing until the client has received the previous message. Requests in
@@ -175,7 +175,7 @@ impl WatchTask {
             return Ok(());
         };
         let active = self.ranges.iter().filter(|cursor| !cursor.has_ended);
-        stalls.check(&self.gateway, &self.spec, active.map(|it| it.range))
+        stalls.check(&self.watches, &self.spec, active.map(|it| it.range))
     }
 
     /// Starts to read some ranges, as far as the phase allows.
@@ -254,10 +254,7 @@ impl WatchTask {
         let order = self.order.as_mut().filter(|_| self.phase == Phase::Open)?;
         let is_lagging = |it: &RangeCursor| !it.has_ended && !it.lagging.is_empty();
         let was_lagging = self.ranges.iter().any(is_lagging);
-        let release = order.release(
-            &mut self.ranges,
-            self.gateway.admission().watch_events_max(),
-        );
+        let release = order.release(&mut self.ranges, self.watches.admission.watch_events_max());
         order.advance(&mut self.ranges, &mut self.advanced);
         if release.events.is_empty() {
             return None;
@@ -269,7 +266,7 @@ impl WatchTask {
     fn request_in_order(&mut self) -> Option<Instant> {
         let order = self.order.as_mut()?;
         let next_round = order.start_round(Instant::now());
-        let events_max = self.gateway.admission().watch_events_max();
+        let events_max = self.watches.admission.watch_events_max();
         for Fetch {
             index,
             after,
@@ -314,7 +311,7 @@ impl WatchTask {
 
     /// The index of a range that the watch still follows, although it has ended according to the catalog.
     fn find_ended(&self) -> Option<usize> {
-        let catalog = self.gateway.node().catalog();
+        let catalog = self.watches.node.catalog();
         let keyspace = catalog.keyspace(&self.spec.keyspace);
         self.ranges.iter().position(|cursor| {
             let found = || find_watched_range(keyspace, &self.spec, cursor.range);
@@ -325,7 +322,7 @@ impl WatchTask {
     /// Continues in the successors of a range that has ended, at its position, since they inherit its
     /// history. Returns their indexes among the watch's ranges.
     fn continue_in_successors(&mut self, index: usize) -> Range<usize> {
-        let catalog = self.gateway.node().catalog();
+        let catalog = self.watches.node.catalog();
         if let Some(order) = &mut self.order {
             order.remove(index);
         }
@@ -356,7 +353,9 @@ impl WatchTask {
                 if let Some(position) = position {
                     self.uncommitted.continue_in(parent, successor.range);
                     let source = NodeId(position.actor.disk);
-                    self.gateway.record_served_by(successor.range, source);
+                    self.watches
+                        .router
+                        .record_served_by(successor.range, source);
                 }
             }
             self.ranges.extend(successors);
@@ -371,7 +370,7 @@ impl WatchTask {
     fn request_page(&self, index: usize) {
         let (range, next) = (self.ranges[index].range, self.ranges[index].next());
         let spec = &self.spec;
-        let events_max = self.gateway.admission().watch_events_max();
+        let events_max = self.watches.admission.watch_events_max();
         let tentative = spec.tentative.then(|| TentativeRequest {
             after: self.tentative_positions[index],
             awaits_commit: self.uncommitted.has_waiting(range),
@@ -381,7 +380,7 @@ impl WatchTask {
     }
 
     fn send_request(&self, index: usize, mut request: PageRequest) {
-        let (gateway, spec) = (self.gateway.clone(), Arc::clone(&self.spec));
+        let (watches, spec) = (self.watches.clone(), Arc::clone(&self.spec));
         let range = self.ranges[index].range;
         // Only a response shows that an idle range has recovered.
         if self.stalls.as_ref().is_some_and(|it| it.contains(range)) {
@@ -391,7 +390,7 @@ impl WatchTask {
             PageResult {
                 index,
                 was_poll: request.through.is_none(),
-                page: gateway.next_page(&spec, range, &request).await,
+                page: watches.next_page(&spec, range, &request).await,
             }
         }));
     }
@@ -482,7 +481,7 @@ impl WatchTask {
     fn client_positions(&self, indexes: BTreeSet<usize>) -> Vec<v1::WatchPosition> {
         let cursors = indexes.into_iter().map(|index| &self.ranges[index]);
         let cursors: Vec<&RangeCursor> = cursors.filter(|cursor| !cursor.is_superseded).collect();
-        let version = || self.gateway.node().catalog().cluster_version();
+        let version = || self.watches.node.catalog().cluster_version();
         if !self.spec.supports_splits || version() < SELF_CONTAINED_POSITIONS_VERSION {
             return plain_positions(&self.spec, &cursors, &self.ranges);
         }

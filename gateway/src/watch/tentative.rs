@@ -17,9 +17,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::events::{Page, PageRequest, RangeRead, user_key};
-use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::key::KeyRef;
+use crate::watch::Watches;
 
 /// Maximum time that a request waits for this node to finish copying a range that has split.
 const COPY_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -114,7 +114,7 @@ pub(super) async fn changed(
     }
 }
 
-impl Gateway {
+impl Watches {
     /// Reads the current tentative events. Call it before reading committed events, so that a write that is
     /// committed meanwhile follows its tentative event.
     pub(super) fn read_tentative(
@@ -151,7 +151,7 @@ impl Gateway {
         let Some(tentative) = &request.tentative else {
             return Ok(None);
         };
-        let subscriber = self.eventual().subscribe(range)?;
+        let subscriber = self.eventual_store.subscribe(range)?;
         Ok(Some(TentativeReader {
             position: tentative
                 .after
@@ -200,7 +200,10 @@ impl Gateway {
             user_key: &user_key,
             key: write.key,
         };
-        let mut view = self.key_view(&key_ref, &write.state)?.truncate_for_event();
+        let mut view = self
+            .causality
+            .key_view(&key_ref, &write.state)?
+            .truncate_for_event();
         for value in view.entry.iter_mut().chain(&mut view.siblings) {
             // A tentative write has no revision to resume from.
             value.revision = 0;
@@ -232,13 +235,13 @@ impl Gateway {
     ) -> Result<Page, GatewayError> {
         let moved = || GatewayError::RangeMoved { range: range.id };
         // After a split, the successors have the range's window.
-        let serves = || self.node().catalog().serves(range.id);
-        if !range.replicas.contains(&self.node_id()) || !serves() {
+        let serves = || self.node.catalog().serves(range.id);
+        if !range.replicas.contains(&self.node.node_id()) || !serves() {
             return Err(moved());
         }
         // Another replica would not have the events since the split.
         let copy_deadline = until.min(Instant::now() + COPY_WAIT_MAX);
-        while !self.eventual().has_inherited(range.id) {
+        while !self.eventual_store.has_inherited(range.id) {
             if Instant::now() >= copy_deadline {
                 return Err(moved());
             }

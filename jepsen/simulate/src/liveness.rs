@@ -339,7 +339,12 @@ impl World {
             keyspace: probe.keyspace.to_owned(),
             key: Some(encode_key(PROBE_KEY)),
         };
-        let explained = self.process(probe.node)?.gateway.explain(&request).ok()?;
+        let explained = self
+            .process(probe.node)?
+            .gateway
+            .admin()
+            .explain(&request)
+            .ok()?;
         let rungs = probe.level.to_proto()?.rungs;
         let mut rows = explained.levels.into_iter();
         rows.find(|row| row.operation == operation && row.level.as_slice() == rungs)
@@ -374,7 +379,11 @@ impl World {
                 .map(|range| self.obligation(state, node, range, Service::LinearizableRead));
             let obligations: Vec<Obligation> = obligations.collect();
             let (gateway, name) = (&process.gateway, node + 1);
-            match gateway.ready().and_then(|()| gateway.check_linearizable()) {
+            match gateway
+                .admin()
+                .ready()
+                .and_then(|()| gateway.admin().check_linearizable())
+            {
                 Err(reason) if obligations.iter().all(|it| *it == Obligation::Serve) => {
                     problems.push(format!("unready node {name}: {reason}"));
                 }

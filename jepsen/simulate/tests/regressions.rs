@@ -58,7 +58,7 @@ fn corrupt_node_stays_down_after_healing() {
 }
 
 /// A put was applied, its response was lost, and its range split. No replica of its key could be queried
-/// then, and the client got a definite failure (`gateway/src/routing/successors.rs`).
+/// then, and the client got a definite failure (`gateway/src/operations/retries.rs`).
 #[test]
 fn put_applied_before_a_split_is_not_reported_as_failed() {
     let options = Options {

@@ -106,7 +106,7 @@ async fn open(request: &ApiRequest) -> Result<Response, ApiError> {
     if let Some(caller) = request.parts.extensions.get::<quorate_tls::Caller>() {
         call.extensions_mut().insert(caller.clone());
     }
-    let service = WatchService::new(request.gateway.clone());
+    let service = WatchService::new(request.gateway.watches().clone());
     let handler = Handler::new(move |call| Box::pin(start(service.clone(), watch.clone(), call)));
     let deadline = request.context()?.deadline;
     let response = auth_layer(&request.gateway).wrap(handler).run(call).await;

@@ -77,7 +77,9 @@ pub(crate) async fn backup_on_any_replica(
     call: &Call,
     deadline: Instant,
 ) -> Result<Answer, GatewayError> {
-    let mut search = gateway.search(range, Policy::until(Prefer::Leader, deadline));
+    let mut search = gateway
+        .router()
+        .search(range, Policy::until(Prefer::Leader, deadline));
     while let Some(node) = search.next().await {
         if let Some(response) =
             backup_on_node(gateway, node, range.id, call, false, deadline).await?
@@ -90,7 +92,7 @@ pub(crate) async fn backup_on_any_replica(
     }
     Err(GatewayError::NoLeader {
         range: range.id,
-        missing: gateway.unreachable_replicas(range),
+        missing: gateway.router().unreachable_replicas(range),
         hint: None,
     })
 }

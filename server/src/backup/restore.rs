@@ -44,7 +44,7 @@ pub(super) async fn begin_restore(
         .await
         .ok_or(GatewayError::CatalogUnknown)?;
     let newest = Revision(request.newest_revision);
-    let is_ahead = gateway.check_not_in_future(newest).is_err();
+    let is_ahead = gateway.read_points().check_not_in_future(newest).is_err();
     if is_ahead && catalog.cluster_version() < REVISION_LEAD_VERSION {
         let problem = "the data is ahead of the cluster's clock; correct the clocks, or run `quorate upgrade finish`";
         return Err(GatewayError::field("newest_revision", problem));
@@ -149,7 +149,9 @@ pub(super) async fn load_rows(
         lease.owner = catalog.lease_owner(Author(lease.owner)).0;
     }
     let newest = page.rows.iter().map(|row| row.revision).max();
-    gateway.check_not_in_future(Revision(newest.unwrap_or(0)))?;
+    gateway
+        .read_points()
+        .check_not_in_future(Revision(newest.unwrap_or(0)))?;
     let mut loads = split_by_range(keyspace, page);
     let mode = keyspace.options.mode;
     let mut loading = Vec::new();
@@ -208,7 +210,9 @@ pub(super) async fn end_restore(
         return Ok(v1::EndRestoreResponse {});
     };
     let splitting = splitting(&request.split)?.unwrap_or_default();
-    gateway.check_not_in_future(Revision(request.through))?;
+    gateway
+        .read_points()
+        .check_not_in_future(Revision(request.through))?;
     restore.ended = Revision(gateway.node().now().0.max(request.through + 1));
     let is_etcd = keyspace.options.api == Api::Etcd;
     let seal = Seal {

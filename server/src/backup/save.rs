@@ -40,6 +40,7 @@ pub(super) async fn survey(
         .ok_or(GatewayError::CatalogUnknown)?;
     let mut saved = catalog.saved();
     if gateway
+        .authorizer()
         .authorize_one(principal, &Requirement::Everything(Permission::Admin))
         .is_err()
     {
@@ -124,7 +125,9 @@ pub(crate) async fn read_rows(
 ) -> Result<v1::SavedPage, GatewayError> {
     let catalog = gateway.node().catalog();
     let keyspace = find_keyspace(&catalog, request.keyspace.as_ref())?;
-    gateway.check_not_in_future(Revision(request.through))?;
+    gateway
+        .read_points()
+        .check_not_in_future(Revision(request.through))?;
     let from = request.from.clone().unwrap_or_default();
     let range = keyspace.route_encoded(&key_at(keyspace.id, &from.position));
     if keyspace.options.mode == Mode::Eventual && from.range != 0 {
@@ -175,7 +178,7 @@ async fn merged_rows(
 ) -> Result<v1::SavedPage, GatewayError> {
     let keys = requested.intersect(&range.interval);
     let next_range = (keys.end != requested.end).then(|| keys.end.clone());
-    let is_partial = !gateway.unreachable_replicas(range).is_empty();
+    let is_partial = !gateway.router().unreachable_replicas(range).is_empty();
     let request = ScanRequest {
         range: range.id,
         start: keys.start,

@@ -178,6 +178,7 @@ async fn apply_rollback(request: &ConsoleRequest) -> Result<Value, Status> {
     }
     let user = request
         .gateway
+        .authorizer()
         .with_user(&request.principal, |user| user.name().to_owned());
     let (author, message) = (
         user.as_deref().unwrap_or("console"),

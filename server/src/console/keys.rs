@@ -137,8 +137,10 @@ impl ConsoleRequest {
             keyspace: self.keyspace.clone(),
             key: Some(self.query.bytes("key")),
         };
-        self.gateway.authorize(&self.principal, &request)?;
-        Ok(explain_as_json(&self.gateway.explain(&request)?))
+        self.gateway
+            .authorizer()
+            .authorize(&self.principal, &request)?;
+        Ok(explain_as_json(&self.gateway.admin().explain(&request)?))
     }
 }
 

@@ -40,7 +40,10 @@ pub(super) async fn ranges(State(gateway): State<Gateway>, request: Request) -> 
             return *is_allowed;
         }
         let need = Requirement::Keys(keyspace.into(), Keys::ALL, Permission::Read);
-        let is_allowed = gateway.authorize_one(&principal, &need).is_ok();
+        let is_allowed = gateway
+            .authorizer()
+            .authorize_one(&principal, &need)
+            .is_ok();
         access_cache.insert(keyspace.to_owned(), is_allowed);
         is_allowed
     };
@@ -74,7 +77,7 @@ fn range_to_json(gateway: &Gateway, catalog: &CatalogView, range: &v1::RangeStat
         "size": leader.and_then(|leader| leader.size_bytes),
         "requests": range.replicas.iter().map(|one| one.requests_per_second).sum::<u64>(),
         "hot": range.hot_key.as_ref().map(|hot| json!({"key": bytes_to_json(&hot.key, usize::MAX), "share": hot.share})),
-        "problem": gateway.linearizable_problem(id),
+        "problem": gateway.admin().linearizable_problem(id),
         "change": catalog.range(id).and_then(|(_, range)| describe_change(range)),
     })
 }

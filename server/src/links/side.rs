@@ -162,7 +162,8 @@ impl Side {
         };
         let messages = self
             .gateway
-            .watch(request, self.gateway.watches().open(None)?)?;
+            .watches()
+            .watch(request, self.gateway.watches().limits().open(None)?)?;
         let to_update = |message: v1::WatchResponse| {
             let entries = message.events.into_iter().filter_map(|event| event.entry);
             let changed = entries.map(|entry| KeyChange {

@@ -74,7 +74,7 @@ impl DriverHost for Host {
                 for permission in [Permission::Write, Permission::Read] {
                     let need =
                         Requirement::Keys(name.into(), Keys::One(write.key.clone()), permission);
-                    if let Err(error) = self.gateway.authorize_one(&author, &need)
+                    if let Err(error) = self.gateway.authorizer().authorize_one(&author, &need)
                         && let Some(reason @ (Reason::PermissionDenied | Reason::Unauthenticated)) =
                             error.reason()
                     {
@@ -87,7 +87,7 @@ impl DriverHost for Host {
                 .keyspace(name)
                 .filter(|_| catalog.cluster_version() >= ONE_COPY_VERSION)?;
             let group = self.gateway.node().group(self.staged.range)?;
-            let exceeded = self.gateway.exceeded_quota(
+            let exceeded = self.gateway.strong().exceeded_quota(
                 keyspace,
                 &group,
                 writes,

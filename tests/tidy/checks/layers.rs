@@ -1,7 +1,7 @@
 //! Within a crate, top-level modules refer only to the modules below them.
 //!
 //! The check follows `crate::` and `super::` paths, and re-exports of `lib.rs`, in non-test code.
-//! It does not see method calls.
+//! It does not see method calls, but `impl_blocks` keeps methods in the module of their type.
 
 use std::collections::BTreeMap;
 
@@ -25,20 +25,24 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "metrics",
             "state",
             "keyring",
-            "gateway",
+            "random",
+            "expiry",
+            "lifecycle",
             "routing",
+            "causality",
+            "cache_scan",
             "strong",
             "eventual",
+            "scan",
             "query",
+            "operations",
             "secrets",
-            "dispatch",
             "access",
             "admin",
             "background",
             "watch",
+            "gateway",
             "server",
-            "boxed",
-            "start",
         ],
     ),
 ];

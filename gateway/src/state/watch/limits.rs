@@ -37,12 +37,12 @@ fn overloaded(resource: &'static str, limit: String) -> GatewayError {
 
 /// The state that all watches of a node share.
 #[derive(Debug, Default)]
-pub struct Watches {
+pub struct WatchLimits {
     open: Arc<Mutex<WatchCounts>>,
     pub(crate) catch_up: CatchUp,
 }
 
-impl Watches {
+impl WatchLimits {
     /// Registers a new watch.
     ///
     /// # Errors
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn ranges_and_buffers_are_limited_per_node_and_released() {
-        let watches = Watches::default();
+        let watches = WatchLimits::default();
         let (mut first, mut second) = (watches.open(None).unwrap(), watches.open(None).unwrap());
         first.add_ranges(WATCHED_RANGES_MAX).unwrap();
         first

@@ -1,7 +1,6 @@
 //! Transactions: atomically evaluate compares, then run one of two lists of operations. If all keys are in
 //! one range, a transaction is one entry of that range's log. Otherwise see `two_phase`.
 
-pub(crate) mod step;
 mod two_phase;
 
 use std::sync::Arc;
@@ -12,24 +11,27 @@ use quorate_cluster::splits::MIXED_SPLITS_VERSION;
 use quorate_cluster::version::{RESERVED_SPACE_VERSION, TRANSACTIONS_VERSION};
 use quorate_proto::internal::{Transaction, command};
 use quorate_proto::v1;
-use quorate_raft::Group;
 use quorate_raft::machine::ApplyOutcome;
+use quorate_raft::{Group, RaftNode};
 use quorate_types::limits::RESPONSE_MAX_BYTES;
-use quorate_types::{Effect, Mode, Operation, ReadLevel, Revision, boxed_future};
+use quorate_types::{Effect, Mode, ReadLevel, Revision, boxed_future};
 
 use self::two_phase::{CrossRangeTxn, Part, forwarded_request, parts};
-use crate::gateway::Gateway;
+use crate::causality::Causality;
+use crate::causality::session::consistency_of;
+use crate::request::admission::Admission;
 use crate::request::budget::is_omitted;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::unexpected_outcome;
-use crate::request::key::keyspace;
 use crate::request::response::entry_bytes;
 use crate::request::validate;
+use crate::routing::Router;
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::RouteParams;
-use crate::strong::operations::{EncodedOperation, LeaseAttachment, check_puts_allowed, results};
-use crate::strong::session::consistency_of;
+use crate::state::attempts::CoordinatedAttempts;
+use crate::strong::StrongPath;
+use crate::strong::operations::{EncodedOperation, LeaseAttachment, results};
 use crate::strong::write::{CommittedWrite, Write};
 
 /// A transaction with encoded keys.
@@ -39,36 +41,45 @@ struct EncodedTxn {
     otherwise: Vec<EncodedOperation>,
 }
 
-impl Gateway {
-    /// Runs a transaction.
-    ///
-    /// # Errors
-    ///
-    /// `RANGES_SPANNED` if the keys span ranges and not all nodes support that; else see [`GatewayError`]. A
-    /// failed compare is not an error.
-    #[boxed_future]
-    pub(crate) async fn txn(
+/// Coordinates transactions within a range and across ranges.
+pub(crate) struct Transactions {
+    node: RaftNode,
+    admission: Admission,
+    attempts: Arc<CoordinatedAttempts>,
+    router: Arc<Router>,
+    causality: Arc<Causality>,
+    strong: Arc<StrongPath>,
+}
+
+impl Transactions {
+    pub(crate) fn new(
+        node: RaftNode,
+        admission: Admission,
+        attempts: Arc<CoordinatedAttempts>,
+        router: Arc<Router>,
+        causality: Arc<Causality>,
+        strong: Arc<StrongPath>,
+    ) -> Transactions {
+        Transactions {
+            node,
+            admission,
+            attempts,
+            router,
+            causality,
+            strong,
+        }
+    }
+
+    /// Runs a validated transaction.
+    pub(crate) async fn run(
         &self,
-        request: v1::TxnRequest,
+        keyspace: &KeyspaceView,
+        request: &v1::TxnRequest,
         context: Context,
     ) -> Result<v1::TxnResponse, GatewayError> {
-        let catalog = self.node().catalog();
-        let keyspace = keyspace(&catalog, &request.keyspace)?;
-        let options = keyspace.write_options();
-        validate::transaction(&request, &options)?;
-        for (list, operations) in [("then", &request.then), ("otherwise", &request.otherwise)] {
-            check_puts_allowed(list, operations, &keyspace.options)?;
-        }
-        self.schemas()
-            .check(&options, context.deadline, |checker| {
-                checker.operations("then", &request.then)?;
-                checker.operations("otherwise", &request.otherwise)
-            })
-            .await?;
         let consistency = request.consistency.as_ref();
-        let context = Self::write_context(keyspace, Operation::Transaction, consistency, context)?;
-        let session = self.session(keyspace, consistency)?;
-        let mut encoded = encode_txn(keyspace, &request);
+        let session = self.causality.session(keyspace, consistency)?;
+        let mut encoded = encode_txn(keyspace, request);
         let ranges = encoded.ranges(keyspace);
         let Some((home, others)) = ranges.split_last() else {
             let problem = "a transaction must contain at least one key";
@@ -89,25 +100,29 @@ impl Gateway {
         let mut write = Write {
             range: home,
             key: Bytes::new(),
-            write_id: self.resolve_write_id(request.request_id.as_ref())?,
+            write_id: self
+                .causality
+                .resolve_write_id(request.request_id.as_ref())?,
             session,
             reads_state: true,
             leases: Vec::new(),
             context,
         };
         let operations = encoded.then.iter_mut().chain(&mut encoded.otherwise);
-        self.attach_all(keyspace, &mut write, others.is_empty(), operations)
+        self.strong
+            .attach_all(keyspace, &mut write, others.is_empty(), operations)
             .await?;
         if !others.is_empty() {
-            let two_phase = self.route_two_phase(keyspace, &request, &write, &encoded);
+            let two_phase = self.route_two_phase(keyspace, request, &write, &encoded);
             return Box::pin(two_phase).await;
         }
         let operation = || command::Operation::Transaction(encoded.command(keyspace));
         let respond = |committed: CommittedWrite<'_>| txn_response(&encoded, committed);
-        self.commit_write(&write, operation, respond, || {
-            forwarded_request(&request, &write)
-        })
-        .await
+        self.strong
+            .commit_write(&write, operation, respond, || {
+                forwarded_request(request, &write)
+            })
+            .await
     }
 
     /// Whether keys of a transaction may lie in several ranges of a keyspace.
@@ -119,7 +134,7 @@ impl Gateway {
             Mode::Strong => TRANSACTIONS_VERSION,
             Mode::Mixed => MIXED_SPLITS_VERSION,
         };
-        self.node().catalog().cluster_version() >= needed
+        self.node.catalog().cluster_version() >= needed
     }
 
     async fn route_two_phase(
@@ -149,11 +164,11 @@ impl Gateway {
         let serve_local = |group: Arc<Group>| async move { self.run_two_phase(&group, txn).await };
         let resend = || forwarded_request(request, write);
         let missing = self.await_session_in_parts(keyspace, write, &all).await?;
-        let mut response = self.route(&route, serve_local, resend).await?;
+        let mut response = self.router.route(&route, serve_local, resend).await?;
         if let Some(receipt) = &mut response.receipt {
             receipt.session_missing = missing;
         }
-        self.confirm_leases(write, false).await;
+        self.strong.confirm_leases(write, false).await;
         Ok(response)
     }
 
@@ -184,7 +199,11 @@ impl Gateway {
                 consistency: Some(consistency_of(ReadLevel::Linearizable, &write.session)),
                 request_id: None,
             };
-            let receipt = self.batch(request, write.context).await?.receipt;
+            let receipt = self
+                .strong
+                .batch_on_current_ranges(request, write.context)
+                .await?
+                .receipt;
             if missing.is_empty() {
                 missing = receipt.unwrap_or_default().session_missing;
             }

@@ -11,6 +11,7 @@
 //! deadlocks.
 
 use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,25 +30,26 @@ use quorate_types::{Effect, Mode, ReadLevel, Revision, boxed_future};
 use tokio::time::Instant;
 
 use super::{EncodedTxn, check_complete};
-use crate::gateway::Gateway;
 use crate::request::budget::{
     ResponseBudget, is_omitted, omitted_error, omitted_result, part_concurrency,
 };
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::unexpected_outcome;
+use crate::request::key::keyspace;
+use crate::request::ladder::run_ladder;
 use crate::request::receipt::Timing;
 use crate::request::session_token::SeenWrites;
 use crate::routing::leader::{AttemptError, is_range_decision};
 use crate::strong::operations::EncodedOperation as Asked;
+use crate::strong::step::STEP_CONCURRENCY_MAX;
+use crate::strong::txn::Transactions;
 use crate::strong::unique::{BranchWrites, is_unchecked};
 use crate::strong::write::Write;
 
 /// Maximum duration of the first attempt. It doubles with each retry, up to `ATTEMPT_MAX`.
 const ATTEMPT_MIN: Duration = Duration::from_secs(2);
 const ATTEMPT_MAX: Duration = Duration::from_secs(8);
-/// Maximum number of ranges that are asked at a time.
-const STEP_CONCURRENCY_MAX: usize = 16;
 /// Maximum time that a gateway tries to finish the parts, before it leaves them to the ranges' leaders.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -135,14 +137,14 @@ struct Decision {
 /// The budgets of the results of `then` and `otherwise`: which list runs is not known until the decision.
 type Budgets = [ResponseBudget; 2];
 
-impl Gateway {
+impl Transactions {
     fn new_attempt(&self, tries: u32) -> Attempt {
-        let write_id = self.request_ids().next(self.node().clock());
+        let write_id = self.causality.request_ids().next(self.node.clock());
         let duration = ATTEMPT_MIN
             .saturating_mul(1 << tries.min(4))
             .min(ATTEMPT_MAX);
         Attempt {
-            until: Revision(self.node().now().saturating_add(duration).0),
+            until: Revision(self.node.now().saturating_add(duration).0),
             gateway: write_id.id.client.0,
             number: write_id.id.sequence,
         }
@@ -163,7 +165,7 @@ impl Gateway {
             let context = &write.context;
             let _permit = group.admit_write(context.arrived, context.deadline).await;
             let attempt = self.new_attempt(tries);
-            let _driven = self.attempts().begin(attempt);
+            let _driven = self.attempts.begin(attempt);
             // The first attempt is fast if there is no conflict. Later ones queue for their keys.
             match self.try_two_phase(group, txn, attempt, tries).await {
                 Ok(Some(decision)) => break decision,
@@ -173,6 +175,7 @@ impl Gateway {
         };
         let Decision { proposed, prepared } = decision;
         let committed = self
+            .strong
             .check_committed(write, group, proposed, spent)
             .map_err(AttemptError::Rejected)?;
         let applied = &committed.proposed.applied;
@@ -253,17 +256,20 @@ impl Gateway {
         consistency: Option<v1::Consistency>,
         at_revision: u64,
     ) -> Result<v1::GetResponse, GatewayError> {
-        let get = v1::GetRequest {
-            keyspace: txn.keyspace.name.clone(),
-            key: operation.user_key(),
-            consistency,
-            at_revision,
-        };
         let context = Context {
             forwarded: None,
             ..txn.write.context
         };
-        self.get(&get, context).await
+        let catalog = self.node.catalog();
+        let keyspace = keyspace(&catalog, &txn.keyspace.name)?;
+        let (key, at) = (&operation.user_key(), Revision(at_revision));
+        let read = self
+            .strong
+            .read_params(keyspace, key, at, consistency.as_ref(), &context)?;
+        run_ladder(&read.plan, &context, |rung, context| {
+            self.strong.get(keyspace, key, &read, rung.level, context)
+        })
+        .await
     }
 
     /// Makes one attempt. `None`: retry.
@@ -275,7 +281,7 @@ impl Gateway {
         tries: u32,
     ) -> Result<Option<Decision>, AttemptError> {
         let deadline = txn.write.context.deadline;
-        let mut budgets = [(); 2].map(|()| ResponseBudget::new(self.admission()));
+        let mut budgets = [(); 2].map(|()| ResponseBudget::new(&self.admission));
         let prepared = match self
             .prepare_all(txn, attempt, tries > 0, &mut budgets)
             .await
@@ -299,13 +305,14 @@ impl Gateway {
             part: Some(txn.home.transaction.clone()),
         };
         let command = txn.write.command(command::Operation::Decide(decide));
-        let proposed = if !self.needs_check(group) {
+        let proposed = if !self.strong.needs_check(group) {
             let proposed = group.propose(command, deadline).await;
             proposed.map(Some).map_err(AttemptError::from)
         } else {
             let whole = command::Operation::Transaction(txn.encoded.command(txn.keyspace));
             let lists = BranchWrites::from_operation(Some(&whole));
-            self.try_checked(group, command, (&lists, Some(attempt)), deadline)
+            self.strong
+                .try_checked(group, command, (&lists, Some(attempt)), deadline)
                 .await
         };
         let proposed = match proposed {
@@ -317,7 +324,7 @@ impl Gateway {
             undecided => {
                 self.finish_in_background(txn.others, attempt, None);
                 undecided?;
-                self.back_off(tries, deadline).await;
+                self.strong.back_off(tries, deadline).await;
                 return Ok(None);
             }
         };
@@ -365,6 +372,7 @@ impl Gateway {
             steps.push(Box::pin(async move {
                 loop {
                     match self
+                        .strong
                         .run_step_since(part.range, &step, started, deadline)
                         .await
                     {
@@ -451,42 +459,14 @@ impl Gateway {
         decided: Option<(Revision, bool)>,
     ) {
         let keys: Vec<Bytes> = others.iter().map(|part| part.key.clone()).collect();
-        let gateway = self.clone();
+        let strong = Arc::clone(&self.strong);
         tokio::spawn(async move {
             let deadline = Instant::now() + FINISH_TIMEOUT;
-            let is_done = gateway.finish(&keys, attempt, decided, deadline).await;
+            let is_done = strong.finish(&keys, attempt, decided, deadline).await;
             if is_done && decided.is_some() {
-                gateway.attempts().finished(attempt);
+                strong.attempts.finished(attempt);
             }
         });
-    }
-
-    /// Makes the ranges of `keys` apply their parts of an attempt, or release them if `decided` is `None`.
-    /// Returns whether all succeeded.
-    pub(crate) async fn finish(
-        &self,
-        keys: &[Bytes],
-        attempt: Attempt,
-        decided: Option<(Revision, bool)>,
-        deadline: Instant,
-    ) -> bool {
-        let (revision, succeeded) = decided.unwrap_or_default();
-        let step = Step::Finish(wire::Finish {
-            attempt: Some(attempt.into()),
-            revision: revision.0,
-            succeeded,
-        });
-        let mut steps: Vec<BoxFuture<'_, bool>> = Vec::new();
-        for key in keys {
-            let result = self.run_step_for_key(key, &step, deadline);
-            steps.push(Box::pin(async move { result.await.is_ok() }));
-        }
-        let mut result = stream::iter(steps).buffer_unordered(STEP_CONCURRENCY_MAX);
-        let mut are_done = true;
-        while let Some(is_done) = result.next().await {
-            are_done &= is_done;
-        }
-        are_done
     }
 
     /// Reconstructs from history the results of a transaction that was decided earlier, since the home range
@@ -499,7 +479,7 @@ impl Gateway {
         revision: Revision,
     ) -> Result<Vec<v1::OperationResult>, AttemptError> {
         let mut results = Vec::with_capacity(executed.len());
-        let mut budget = ResponseBudget::new(self.admission());
+        let mut budget = ResponseBudget::new(&self.admission);
         let mut written = HashSet::new();
         for operation in executed {
             let is_write = operation.is_write();

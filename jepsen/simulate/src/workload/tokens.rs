@@ -53,7 +53,7 @@ impl Client {
         let lacks_majority = self
             .world
             .process(at)
-            .is_some_and(|it| it.gateway.check_linearizable().is_err());
+            .is_some_and(|it| it.gateway.admin().check_linearizable().is_err());
         let level = if lacks_majority && !self.world.plan.corrupts_data() {
             Level::ONE
         } else if self.rng.percent(50) {

@@ -155,7 +155,7 @@ impl Watcher {
         if !started {
             recorder.begin(&begin);
         }
-        let service = WatchService::new(process.gateway.clone());
+        let service = WatchService::new(process.gateway.watches().clone());
         let request = tonic::Request::new(self.request(recorder.workload().keyspace()));
         let opening = tokio::select! {
             biased;

@@ -126,7 +126,9 @@ impl Cluster {
         }
         let admin = self.client("default").admin();
         let deadline = Instant::now() + TIMEOUT;
-        while !self.processes().all(|it| it.gateway.ready().is_ok())
+        while !self
+            .processes()
+            .all(|it| it.gateway.admin().ready().is_ok())
             || admin.finish_upgrade().await.is_err()
         {
             if Instant::now() > deadline {

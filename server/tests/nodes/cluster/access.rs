@@ -214,7 +214,9 @@ impl AuditSink for AuditLog {
 fn denials_and_permission_changes_are_audited_once() {
     AuthCluster::run(75, async |guarded| {
         let lines = Arc::new(AuditLog::default());
-        guarded.world.gateways[0].enable_audit("admin".parse().unwrap(), lines.clone());
+        guarded.world.gateways[0]
+            .authorizer()
+            .enable_audit("admin".parse().unwrap(), lines.clone());
         guarded.put(&guarded.limited_user, "own/k", 0).await;
         guarded.put(&guarded.limited_user, "other", 0).await;
         guarded.put("qt_none_0", "own/k", 0).await;

@@ -16,7 +16,9 @@ use crate::cluster::world::eventually;
 
 fn enable_audit(guarded: &AuthCluster, policy: &str) -> Arc<AuditLog> {
     let log = Arc::new(AuditLog::default());
-    guarded.world.gateways[0].enable_audit(policy.parse().unwrap(), log.clone());
+    guarded.world.gateways[0]
+        .authorizer()
+        .enable_audit(policy.parse().unwrap(), log.clone());
     log
 }
 

@@ -154,7 +154,11 @@ fn five_replicas_connected_only_through_one_follower_elect_it() {
             };
             for spoke in spokes {
                 assert!(serves(&world, "five", &[spoke]).await, "spoke {spoke}");
-                let levels = world.gateways[spoke].explain(&explain).unwrap().levels;
+                let levels = world.gateways[spoke]
+                    .admin()
+                    .explain(&explain)
+                    .unwrap()
+                    .levels;
                 assert!(levels[0].servable, "{:?}", levels[0]);
             }
         }
@@ -329,13 +333,13 @@ fn every_level_is_served_on_a_node_with_a_stalled_disk() {
                 sleep(Duration::from_millis(150)).await;
             }
             assert_eq!(alarms(&world, stalled).await, ["disk-stalled"]);
-            assert!(world.gateways[stalled].ready().is_err());
+            assert!(world.gateways[stalled].admin().ready().is_err());
             assert_ne!(world.leader("default", KEY).await, stalled);
             assert_eq!(mispredicted(&world, 0).await, [""; 0]);
 
             world.disks[stalled].set_sync_latency(Duration::ZERO);
             eventually("the node is ready again", || {
-                world.gateways[stalled].ready().is_ok()
+                world.gateways[stalled].admin().ready().is_ok()
             })
             .await;
             sleep(2 * RECOVERY).await;
@@ -404,7 +408,7 @@ fn a_node_that_is_cut_off_from_the_leader_serves_every_level() {
                     .await
                     .unwrap();
             }
-            assert_eq!(world.gateways[node].check_linearizable(), Ok(()));
+            assert_eq!(world.gateways[node].admin().check_linearizable(), Ok(()));
         }
     });
 }
@@ -491,7 +495,11 @@ fn explain_reports_a_hub_whose_log_is_too_old_for_it_to_be_elected() {
             keyspace: "five".to_owned(),
             key: None,
         };
-        let levels = world.gateways[spoke].explain(&explain).unwrap().levels;
+        let levels = world.gateways[spoke]
+            .admin()
+            .explain(&explain)
+            .unwrap()
+            .levels;
         assert!(!levels[0].servable, "{:?}", levels[0]);
         assert!(!serves(&world, "five", &[spoke]).await);
     });

@@ -24,7 +24,9 @@ async fn create(world: &TestCluster, name: &str) {
         together: None,
         evict_above_bytes: None,
     };
-    let created = world.gateways[0].create_keyspace(request, Instant::now() + TIMEOUT);
+    let created = world.gateways[0]
+        .admin()
+        .create_keyspace(request, Instant::now() + TIMEOUT);
     created.await.unwrap();
     world.await_catalog(name).await;
 }
@@ -58,6 +60,7 @@ fn a_busy_range_splits_at_its_load_midpoint() {
             tokio::time::sleep(PAUSE).await;
         }
         let response = world.gateways[1]
+            .admin()
             .ranges(&ranges_request("spread"))
             .await
             .unwrap();
@@ -90,6 +93,7 @@ fn a_range_with_one_hot_key_reports_it_and_does_not_split() {
         }
         assert_eq!(ranges(&world, "single").len(), 1);
         let response = world.gateways[1]
+            .admin()
             .ranges(&ranges_request("single"))
             .await
             .unwrap();

@@ -142,7 +142,9 @@ fn lease_reads_stop_while_the_clock_of_any_replica_is_beyond_the_bound() {
                 }),
                 ..v1::CreateKeyspaceRequest::default()
             };
-            let created = world.gateways[0].create_keyspace(request, Instant::now() + TIMEOUT);
+            let created = world.gateways[0]
+                .admin()
+                .create_keyspace(request, Instant::now() + TIMEOUT);
             created.await.unwrap();
             world.await_catalog("leased").await;
             world.put(0, "leased", "k", "v").await;

@@ -107,6 +107,7 @@ fn fill_and_recover(mode: &str, level: &str) {
             key: "key/0050".into(),
         };
         let split = world.gateways[0]
+            .admin()
             .split_range(&split, Instant::now() + TIMEOUT)
             .await;
         assert_eq!(split.is_err(), mode == "eventual", "{split:?}");

@@ -35,7 +35,9 @@ async fn create(world: &TestCluster, mode: &str, splitting: Splitting) {
         split: splitting.to_string(),
         ..v1::CreateKeyspaceRequest::default()
     };
-    let created = world.gateways[0].create_keyspace(request, Instant::now() + TIMEOUT);
+    let created = world.gateways[0]
+        .admin()
+        .create_keyspace(request, Instant::now() + TIMEOUT);
     created.await.unwrap();
     world.await_catalog(KEYSPACE).await;
 }

@@ -57,7 +57,9 @@ fn scans_that_timed_out_do_not_delay_the_next_eviction() {
             evict_above_bytes: Some(MAX_BYTES),
             ..v1::CreateKeyspaceRequest::default()
         };
-        let created = world.gateways[0].create_keyspace(request, Instant::now() + TIMEOUT);
+        let created = world.gateways[0]
+            .admin()
+            .create_keyspace(request, Instant::now() + TIMEOUT);
         created.await.unwrap();
         world.await_catalog("cache").await;
         for node in &world.nodes {
@@ -83,8 +85,11 @@ fn check_eviction(split_keys: &[&str]) {
             evict_above_bytes: Some(MAX_BYTES),
             ..v1::CreateKeyspaceRequest::default()
         };
-        let try_create =
-            |mode| world.gateways[0].create_keyspace(create(mode), Instant::now() + TIMEOUT);
+        let try_create = |mode| {
+            world.gateways[0]
+                .admin()
+                .create_keyspace(create(mode), Instant::now() + TIMEOUT)
+        };
         let refused = try_create("strong").await.unwrap_err();
         assert!(refused.to_string().contains("eventual"), "{refused}");
         try_create("eventual").await.unwrap();

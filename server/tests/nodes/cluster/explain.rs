@@ -18,7 +18,13 @@ pub async fn try_all(world: &TestCluster, node: usize, turn: usize) -> (usize, V
         keyspace: "default".to_owned(),
         key: Some(Bytes::from_static(b"known")),
     };
-    let explain = || world.gateways[node].explain(&request).unwrap().levels;
+    let explain = || {
+        world.gateways[node]
+            .admin()
+            .explain(&request)
+            .unwrap()
+            .levels
+    };
     let count = explain().len();
     let mut wrong = Vec::new();
     for level in 0..count {

@@ -42,7 +42,9 @@ async fn create_index(
         keyspace: keyspace.to_owned(),
         index: Some(index),
     };
-    let pending = world.gateways[2].create_index(request, Instant::now() + TIMEOUT);
+    let pending = world.gateways[2]
+        .admin()
+        .create_index(request, Instant::now() + TIMEOUT);
     pending.await.map(drop)
 }
 
@@ -52,7 +54,9 @@ pub async fn build(world: &TestCluster, keyspace: &str, index: v1::Index) -> v1:
     create_index(world, keyspace, index).await.unwrap();
     loop {
         let keyspace = keyspace.to_owned();
-        let pending = world.gateways[3].list_indexes(v1::ListIndexesRequest { keyspace }, until);
+        let pending = world.gateways[3]
+            .admin()
+            .list_indexes(v1::ListIndexesRequest { keyspace }, until);
         let mut all = pending.await.unwrap().indexes.into_iter();
         let index = all.find(|index| index.name == name).unwrap();
         if matches!(index.state(), State::Ready | State::Failed) {
@@ -68,7 +72,9 @@ pub async fn drop_index(world: &TestCluster, keyspace: &str) -> Result<(), Gatew
         keyspace: keyspace.to_owned(),
         name: INDEX.to_owned(),
     };
-    let pending = world.gateways[1].drop_index(request, Instant::now() + TIMEOUT);
+    let pending = world.gateways[1]
+        .admin()
+        .drop_index(request, Instant::now() + TIMEOUT);
     pending.await.map(drop)
 }
 

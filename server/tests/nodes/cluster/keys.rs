@@ -388,6 +388,7 @@ fn keyspaces_are_created_altered_and_dropped() {
             ..v1::CreateKeyspaceRequest::default()
         };
         let error = world.gateways[1]
+            .admin()
             .create_keyspace(again, deadline)
             .await
             .unwrap_err();
@@ -398,6 +399,7 @@ fn keyspaces_are_created_altered_and_dropped() {
             ..v1::CreateKeyspaceRequest::default()
         };
         let error = world.gateways[1]
+            .admin()
             .create_keyspace(bad, deadline)
             .await
             .unwrap_err();
@@ -413,6 +415,7 @@ fn keyspaces_are_created_altered_and_dropped() {
             ..Default::default()
         };
         let error = world.gateways[2]
+            .admin()
             .alter_keyspace(alter(mode), deadline)
             .await
             .unwrap_err();
@@ -422,6 +425,7 @@ fn keyspaces_are_created_altered_and_dropped() {
             ..Default::default()
         };
         world.gateways[2]
+            .admin()
             .alter_keyspace(alter(limit), deadline)
             .await
             .unwrap();
@@ -436,11 +440,13 @@ fn keyspaces_are_created_altered_and_dropped() {
         };
         assert!(
             world.gateways[0]
+                .admin()
                 .drop_keyspace(drop("default"), deadline)
                 .await
                 .is_err()
         );
         world.gateways[0]
+            .admin()
             .drop_keyspace(drop("spread"), deadline)
             .await
             .unwrap();

@@ -22,7 +22,7 @@ pub async fn merge(world: &TestCluster, at: &str) -> u64 {
         key: at.to_owned().into(),
     };
     loop {
-        let pending = world.gateways[1].merge_range(&request, until);
+        let pending = world.gateways[1].admin().merge_range(&request, until);
         let response = pending.await.unwrap();
         if response.done {
             return response.range;
@@ -115,7 +115,7 @@ fn a_merge_aborts_while_a_replica_is_unreachable() {
             key: "m".into(),
         };
         let until = Instant::now() + TIMEOUT;
-        let begun = world.gateways[gateway].merge_range(&request, until);
+        let begun = world.gateways[gateway].admin().merge_range(&request, until);
         assert!(!begun.await.unwrap().done);
         let is_over = || {
             let catalog = world.nodes[gateway].catalog();
@@ -123,7 +123,10 @@ fn a_merge_aborts_while_a_replica_is_unreachable() {
             over && catalog.keyspace(KEYSPACE).unwrap().ranges.len() == 2
         };
         eventually("the merge is aborted", is_over).await;
-        let polled = world.gateways[gateway].merge_range(&request, until).await;
+        let polled = world.gateways[gateway]
+            .admin()
+            .merge_range(&request, until)
+            .await;
         assert!(polled.unwrap_err().to_string().contains("unreachable"));
         for key in ["a", "z"] {
             world.put(gateway, KEYSPACE, key, "on").await;

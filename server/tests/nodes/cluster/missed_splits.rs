@@ -42,6 +42,7 @@ async fn lose_a_replica_during_the_second_split(mode: &str) {
     };
     let deadline = Instant::now() + TIMEOUT;
     world.gateways[leader]
+        .admin()
         .split_range(&request, deadline)
         .await
         .unwrap();

@@ -46,7 +46,9 @@ async fn begin_merge(world: &TestCluster, node: usize) {
         keyspace: KEYSPACE.to_owned(),
         key: "m".into(),
     };
-    let begun = world.gateways[node].merge_range(&request, Instant::now() + TIMEOUT);
+    let begun = world.gateways[node]
+        .admin()
+        .merge_range(&request, Instant::now() + TIMEOUT);
     assert!(!begun.await.unwrap().done);
 }
 

@@ -29,7 +29,7 @@ pub async fn move_replica(world: &TestCluster, range: RangeId, from: NodeId, to:
         to: to.0,
     };
     loop {
-        let pending = world.gateways[0].move_range(&request, until);
+        let pending = world.gateways[0].admin().move_range(&request, until);
         let response = pending.await.unwrap();
         if response.done {
             return;
@@ -143,14 +143,18 @@ fn a_node_is_drained_and_removed() {
             node: drained.0,
             force: false,
         };
-        let early = world.gateways[1].remove_node(&removal, until).await;
+        let early = world.gateways[1].admin().remove_node(&removal, until).await;
         assert!(early.unwrap_err().to_string().contains("node drain 1"));
         let request = v1::DrainNodeRequest {
             node: drained.0,
             cancel: false,
         };
         loop {
-            let response = world.gateways[1].drain_node(&request, until).await.unwrap();
+            let response = world.gateways[1]
+                .admin()
+                .drain_node(&request, until)
+                .await
+                .unwrap();
             assert!(response.draining);
             if response.done {
                 break;
@@ -165,9 +169,9 @@ fn a_node_is_drained_and_removed() {
             node: 2,
             cancel: false,
         };
-        let refused = world.gateways[1].drain_node(&next, until).await;
+        let refused = world.gateways[1].admin().drain_node(&next, until).await;
         assert!(refused.unwrap_err().to_string().contains("add a node"));
-        let removed = world.gateways[1].remove_node(&removal, until).await;
+        let removed = world.gateways[1].admin().remove_node(&removal, until).await;
         removed.unwrap();
         let catalog = world.nodes[1].catalog();
         assert!(catalog.node(drained).unwrap().removed);

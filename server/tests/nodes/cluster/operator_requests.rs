@@ -13,7 +13,9 @@ async fn is_split(world: &TestCluster, node: usize) -> bool {
         keyspace: KEYSPACE.to_owned(),
         key: "m".into(),
     };
-    let pending = world.gateways[node].split_range(&request, Instant::now() + TIMEOUT);
+    let pending = world.gateways[node]
+        .admin()
+        .split_range(&request, Instant::now() + TIMEOUT);
     pending.await.unwrap().done
 }
 
@@ -22,7 +24,9 @@ async fn is_merged(world: &TestCluster, node: usize) -> bool {
         keyspace: KEYSPACE.to_owned(),
         key: "m".into(),
     };
-    let pending = world.gateways[node].merge_range(&request, Instant::now() + TIMEOUT);
+    let pending = world.gateways[node]
+        .admin()
+        .merge_range(&request, Instant::now() + TIMEOUT);
     pending.await.unwrap().done
 }
 
@@ -66,7 +70,9 @@ fn identical_concurrent_requests_all_succeed() {
             to: world.nodes[free].node_id().0,
         };
         let is_moved = async |node: usize| {
-            let pending = world.gateways[node].move_range(&request, Instant::now() + TIMEOUT);
+            let pending = world.gateways[node]
+                .admin()
+                .move_range(&request, Instant::now() + TIMEOUT);
             pending.await.unwrap().done
         };
         assert_eq!(tokio::join!(is_moved(2), is_moved(3)), (false, false));

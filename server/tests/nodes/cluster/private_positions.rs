@@ -68,6 +68,7 @@ fn query_tokens_hide_the_entries_of_other_keys() {
         let plain = first_token().await;
         assert!(reveals_secret(&plain) && !reveals_secret(&encrypted));
         world.gateways[0]
+            .admin()
             .finish_upgrade(Instant::now() + TIMEOUT)
             .await
             .unwrap();

@@ -124,7 +124,9 @@ impl Cluster {
 
     async fn await_caught_up(&self, at: usize) {
         let (node, until) = (self.node(at), deadline());
-        while node.gateway.ready().is_err() || node.raft.find_lagging_range(until).await.is_some() {
+        while node.gateway.admin().ready().is_err()
+            || node.raft.find_lagging_range(until).await.is_some()
+        {
             assert!(Instant::now() < until, "{:?}", node.raft.catalog().wire());
             sleep(Duration::from_millis(1)).await;
         }

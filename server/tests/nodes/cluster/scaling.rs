@@ -29,7 +29,10 @@ async fn request_drain(
 ) -> Result<v1::DrainNodeResponse, GatewayError> {
     let request = v1::DrainNodeRequest { node, cancel };
     let deadline = Instant::now() + TIMEOUT;
-    world.gateways[0].drain_node(&request, deadline).await
+    world.gateways[0]
+        .admin()
+        .drain_node(&request, deadline)
+        .await
 }
 
 async fn drain(world: &TestCluster, node: u64) {
@@ -43,7 +46,12 @@ async fn drain(world: &TestCluster, node: u64) {
 /// The voters of the meta range according to its replicas.
 async fn meta_voters(world: &TestCluster) -> Vec<u64> {
     let request = v1::RangesRequest::default();
-    let ranges = world.gateways[0].ranges(&request).await.unwrap().ranges;
+    let ranges = world.gateways[0]
+        .admin()
+        .ranges(&request)
+        .await
+        .unwrap()
+        .ranges;
     let meta = ranges.iter().find(|it| it.id == RangeId::META.0).unwrap();
     let voters = meta.replicas.iter();
     let voters = voters.filter(|it| ["leader", "follower"].contains(&it.role.as_str()));
@@ -70,6 +78,7 @@ fn five_nodes_scale_down_to_three_upgrade_and_scale_up() {
         set_cluster_version(&world, REGIONS_VERSION).await;
         let finish = async || {
             world.gateways[0]
+                .admin()
                 .finish_upgrade(Instant::now() + TIMEOUT)
                 .await
         };
@@ -80,7 +89,7 @@ fn five_nodes_scale_down_to_three_upgrade_and_scale_up() {
             .network
             .partition(&[1, 2, 3].map(NodeId), &[4, 5].map(NodeId));
         sleep(SETTLE).await;
-        let status = world.gateways[0].status().await;
+        let status = world.gateways[0].admin().status().await;
         assert_eq!(
             status.nodes.iter().filter(|it| is_scaled_down(it)).count(),
             2

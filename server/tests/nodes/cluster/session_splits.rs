@@ -373,6 +373,7 @@ fn a_write_that_a_stand_in_held_during_a_split_blocks_neither_half() {
                 key: "m".into(),
             };
             world.gateways[up]
+                .admin()
                 .split_range(&request, Instant::now() + CONVERGENCE)
                 .await
                 .unwrap();
@@ -404,6 +405,7 @@ fn a_merge_that_loses_a_node_stops_no_session() {
         };
         let gateway = &world.gateways[holders[0]];
         gateway
+            .admin()
             .merge_range(&request, Instant::now() + CONVERGENCE)
             .await
             .unwrap();

@@ -167,7 +167,9 @@ async fn split_during_pause(
         keyspace: KEYSPACE.to_owned(),
         key: "4".into(),
     };
-    let split = world.gateways[leader].split_range(&request, started + SLOW_SYNC);
+    let split = world.gateways[leader]
+        .admin()
+        .split_range(&request, started + SLOW_SYNC);
     split.await.unwrap();
     eventually("the range ends", || ranges(world, leader).len() == 2).await;
     for (node, key) in [(leader, "0"), (slow, "1"), (leader, "6"), (slow, "7")] {

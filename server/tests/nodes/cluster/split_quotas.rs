@@ -39,7 +39,9 @@ async fn split_and_limit(world: &TestCluster, count: usize, options: v1::Keyspac
         options: Some(options),
         ..v1::AlterKeyspaceRequest::default()
     };
-    let altered = world.gateways[0].alter_keyspace(request, Instant::now() + TIMEOUT);
+    let altered = world.gateways[0]
+        .admin()
+        .alter_keyspace(request, Instant::now() + TIMEOUT);
     altered.await.unwrap();
     sleep(Duration::from_secs(2)).await;
 }

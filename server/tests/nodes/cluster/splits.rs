@@ -30,7 +30,7 @@ pub async fn split(world: &TestCluster, keyspace: &str, at: &str) -> Vec<u64> {
         key: at.to_owned().into(),
     };
     loop {
-        let pending = world.gateways[1].split_range(&request, until);
+        let pending = world.gateways[1].admin().split_range(&request, until);
         let step = match pending.await {
             Ok(response) if response.done => return response.ranges,
             Ok(response) => response.step,
@@ -352,7 +352,9 @@ fn split_concurrently(seed: u64) {
                 keyspace: KEYSPACE.to_owned(),
                 key: key.into(),
             };
-            let pending = world.gateways[node].split_range(&request, Instant::now() + TIMEOUT);
+            let pending = world.gateways[node]
+                .admin()
+                .split_range(&request, Instant::now() + TIMEOUT);
             pending.await.unwrap();
         };
         tokio::join!(start_split(2, "f"), start_split(3, "t"));
@@ -433,7 +435,9 @@ fn ranges_split_and_merge_automatically_unless_disabled() {
             evict_above_bytes: None,
         };
         let until = Instant::now() + TIMEOUT;
-        let refused = world.gateways[0].create_keyspace(request("w", "weekly"), until);
+        let refused = world.gateways[0]
+            .admin()
+            .create_keyspace(request("w", "weekly"), until);
         assert!(
             refused
                 .await
@@ -442,7 +446,9 @@ fn ranges_split_and_merge_automatically_unless_disabled() {
                 .contains("by-hand, auto, never")
         );
         for (name, split) in [(KEYSPACE, ""), ("whole", "by-hand")] {
-            let created = world.gateways[0].create_keyspace(request(name, split), until);
+            let created = world.gateways[0]
+                .admin()
+                .create_keyspace(request(name, split), until);
             created.await.unwrap();
             world.await_catalog(name).await;
         }
@@ -594,6 +600,7 @@ fn a_node_that_missed_a_split_catches_up() {
             key: "20".into(),
         };
         while !world.gateways[gateway]
+            .admin()
             .split_range(&request, until)
             .await
             .unwrap()
@@ -641,6 +648,7 @@ fn colocated_keys_are_never_split_apart() {
                 together: Some("/".to_owned()),
             };
             world.gateways[0]
+                .admin()
                 .alter_keyspace(request, Instant::now() + TIMEOUT)
                 .await
         };
@@ -707,7 +715,7 @@ fn a_node_that_missed_a_split_rejects_successor_watch_positions() {
                 positions: positions.map(|(_, delivered)| delivered.clone()).collect(),
                 ..watch(KEYSPACE, "")
             };
-            let service = WatchService::new(world.gateways[0].clone());
+            let service = WatchService::new(world.gateways[0].watches().clone());
             let opened = service.watch(tonic::Request::new(request)).await;
             let code = opened.err().map(|status| status.code());
             assert_eq!(code, Some(tonic::Code::Unavailable), "from range {first}");

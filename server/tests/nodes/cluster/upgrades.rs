@@ -33,7 +33,9 @@ async fn split(world: &TestCluster) -> Result<(), String> {
         keyspace: KEYSPACE.to_owned(),
         key: Bytes::from_static(b"m"),
     };
-    let begun = world.gateways[0].split_range(&request, Instant::now() + TIMEOUT);
+    let begun = world.gateways[0]
+        .admin()
+        .split_range(&request, Instant::now() + TIMEOUT);
     begun.await.map(drop).map_err(|error| error.to_string())
 }
 
@@ -56,6 +58,7 @@ fn new_features_are_enabled_only_by_finishing_the_upgrade() {
         .await;
         let finish = async || {
             world.gateways[0]
+                .admin()
                 .finish_upgrade(Instant::now() + TIMEOUT)
                 .await
         };

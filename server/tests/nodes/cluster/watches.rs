@@ -42,7 +42,7 @@ pub async fn start_watch(world: &TestCluster, node: usize, request: v1::WatchReq
 }
 
 pub async fn resume(world: &TestCluster, node: usize, request: v1::WatchRequest) -> Watcher {
-    let service = WatchService::new(world.gateways[node].clone());
+    let service = WatchService::new(world.gateways[node].watches().clone());
     let opened = service.watch(tonic::Request::new(request)).await.unwrap();
     Watcher {
         messages: opened.into_inner(),
@@ -328,7 +328,7 @@ fn a_stalled_reader_does_not_delay_others() {
 }
 
 pub async fn watch_error(world: &TestCluster, request: v1::WatchRequest) -> tonic::Status {
-    let service = WatchService::new(world.gateways[0].clone());
+    let service = WatchService::new(world.gateways[0].watches().clone());
     let mut messages = match service.watch(tonic::Request::new(request)).await {
         Ok(opened) => opened.into_inner(),
         Err(status) => return status,
@@ -481,7 +481,7 @@ fn the_watch_limit_counts_only_open_watches() {
         assert!(status.message().contains("another connection"), "{status}");
         all.clear();
         let deadline = tokio::time::Instant::now() + TIMEOUT;
-        let service = WatchService::new(world.gateways[0].clone());
+        let service = WatchService::new(world.gateways[0].watches().clone());
         while let Err(status) = service
             .watch(tonic::Request::new(watch("default", "k")))
             .await
@@ -503,6 +503,7 @@ fn a_dropped_keyspace_ends_its_watches() {
         };
         let deadline = tokio::time::Instant::now() + TIMEOUT;
         world.gateways[0]
+            .admin()
             .drop_keyspace(request, deadline)
             .await
             .unwrap();

@@ -122,6 +122,7 @@ impl TestCluster {
             ..v1::CreateKeyspaceRequest::default()
         };
         let response = self.gateways[0]
+            .admin()
             .create_keyspace(request, Instant::now() + TIMEOUT)
             .await;
         self.await_catalog(name).await;

@@ -83,7 +83,7 @@ impl Watcher {
         };
         let mut request = self.request.clone();
         request.positions = self.positions.values().cloned().collect();
-        let service = WatchService::new(process.gateway.clone());
+        let service = WatchService::new(process.gateway.watches().clone());
         let mut messages = match service.watch(tonic::Request::new(request)).await {
             Ok(opened) => opened.into_inner(),
             Err(status) => return self.check_status(&status),

@@ -154,7 +154,9 @@ impl TestCluster {
             ..v1::CreateKeyspaceRequest::default()
         };
         let gateway = self.process(0).unwrap().gateway;
-        let created = gateway.create_keyspace(request, Instant::now() + TIMEOUT);
+        let created = gateway
+            .admin()
+            .create_keyspace(request, Instant::now() + TIMEOUT);
         created.await.unwrap();
         self.await_keyspace(self.keyspace()).await;
     }

@@ -107,7 +107,10 @@ async fn create(world: &TestCluster, name: &str, schema: &Value) -> Result<(), G
         ..Default::default()
     };
     let deadline = Instant::now() + TIMEOUT;
-    world.gateways[0].create_keyspace(request, deadline).await?;
+    world.gateways[0]
+        .admin()
+        .create_keyspace(request, deadline)
+        .await?;
     world.await_catalog(name).await;
     Ok(())
 }

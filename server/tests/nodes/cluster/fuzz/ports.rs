@@ -115,7 +115,9 @@ impl FuzzClient {
         };
         let keys =
             JwtKeys::parse(include_bytes!("../../../../../gateway/tests/jwt/keys.json")).unwrap();
-        guarded.world.gateways[0].accept_jwts(options, keys);
+        guarded.world.gateways[0]
+            .authorizer()
+            .accept_jwts(options, keys);
         let mut tokens = vec![guarded.user("app", &["all"]).await; 9];
         tokens.extend(
             include_str!("../../../../../gateway/tests/jwt/tokens.txt")

@@ -1,23 +1,24 @@
 //! Exports the recommended number of nodes as a metric, for autoscalers.
 
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::gateway::{Gateway, WeakGateway};
+use crate::admin::Admin;
 
 /// The interval between updates. Each update queries all nodes.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(15);
 const METRIC: &str = "quorate_nodes_wanted";
 
-impl Gateway {
+impl Admin {
     /// Spawns a task that updates the metric until the gateway is dropped. Needs a tokio runtime. Not for
     /// simulated nodes, whose messages must be determined by the seed.
-    pub fn spawn_nodes_wanted_metric(&self) {
-        tokio::spawn(update_metric(self.downgrade()));
+    pub fn spawn_nodes_wanted_metric(self: &Arc<Self>) {
+        tokio::spawn(update_metric(Arc::downgrade(self)));
     }
 }
 
-async fn update_metric(gateway: WeakGateway) {
-    let Some(mut catalogs) = gateway.upgrade().map(|it| it.node().watch_catalog()) else {
+async fn update_metric(admin: Weak<Admin>) {
+    let Some(mut catalogs) = admin.upgrade().map(|it| it.node.watch_catalog()) else {
         return;
     };
     // No nodes are known until there is a catalog.
@@ -25,10 +26,10 @@ async fn update_metric(gateway: WeakGateway) {
     if catalog_loaded.await.is_err() {
         return;
     }
-    while let Some(gateway) = gateway.upgrade() {
-        let capacity = gateway.capacity(&gateway.status().await);
+    while let Some(admin) = admin.upgrade() {
+        let capacity = admin.capacity(&admin.status().await);
         metrics::gauge!(METRIC).set(capacity.nodes_wanted as f64);
-        drop(gateway);
+        drop(admin);
         tokio::time::sleep(UPDATE_INTERVAL).await;
     }
 }

@@ -1,4 +1,5 @@
-//! Deletes all keys with a prefix at an eventual level.
+//! Deletes all keys with a prefix. The strong path does so in the log; the rest of this file serves eventual
+//! levels.
 //!
 //! Each step deletes the page of keys that the previous step has listed, each key like a request of its own, and
 //! lists the next page. The token carries the page's bounds and size, so a retried step reports the same count.
@@ -6,14 +7,17 @@
 use bytes::{Buf, Bytes};
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::v1;
-use quorate_types::{Revision, boxed_future};
+use quorate_types::{Operation, Revision, boxed_future};
 
-use crate::gateway::Gateway;
-use crate::request::consistency::EventualPlan;
+use crate::operations::Operations;
+use crate::request::consistency::{EventualPlan, WritePlan, write_plan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
+use crate::request::key::keyspace;
 use crate::request::opaque::Kind;
 use crate::request::page_token::{Fingerprint, PageToken};
+use crate::request::validate;
+use crate::strong::write::write_context;
 
 /// Maximum number of keys that one step deletes.
 const STEP_KEYS_MAX: u32 = 256;
@@ -69,7 +73,35 @@ impl ListedPage {
     }
 }
 
-impl Gateway {
+impl Operations {
+    pub(crate) async fn delete_prefix(
+        &self,
+        request: v1::DeleteRequest,
+        context: Context,
+    ) -> Result<v1::DeleteResponse, GatewayError> {
+        let catalog = self.node.catalog();
+        let keyspace = keyspace(&catalog, &request.keyspace)?;
+        validate::bound("key", &request.key, &keyspace.options)?;
+        if request.if_revision > 0 {
+            let problem = "a condition is only allowed when deleting a single key";
+            return Err(GatewayError::field("if_revision", problem));
+        }
+        let consistency = request.consistency.as_ref();
+        if let WritePlan::Eventual(plan) = write_plan(
+            &keyspace.name,
+            keyspace.options.mode,
+            Operation::Write,
+            consistency,
+        )? && plan.strong.is_empty()
+        {
+            return self
+                .eventual_delete_prefix(keyspace, &plan, request, context)
+                .await;
+        }
+        let context = write_context(keyspace, Operation::Write, consistency, context)?;
+        self.strong.delete_prefix(keyspace, &request, context).await
+    }
+
     /// Takes one step. The first one only lists keys.
     #[boxed_future]
     pub(crate) async fn eventual_delete_prefix(
@@ -80,7 +112,7 @@ impl Gateway {
         context: Context,
     ) -> Result<v1::DeleteResponse, GatewayError> {
         let step = Step {
-            gateway: self,
+            operations: self,
             keyspace,
             plan,
             request,
@@ -102,7 +134,7 @@ impl Gateway {
 
 /// One call of a prefix delete.
 struct Step<'a> {
-    gateway: &'a Gateway,
+    operations: &'a Operations,
     keyspace: &'a KeyspaceView,
     plan: &'a EventualPlan,
     request: v1::DeleteRequest,
@@ -123,7 +155,7 @@ impl Step<'_> {
             ..v1::ScanRequest::default()
         };
         loop {
-            let page = self.gateway.scan(scan.clone(), self.context).await?;
+            let page = self.operations.scan(scan.clone(), self.context).await?;
             if !page.entries.is_empty() || page.next_page_token.is_empty() {
                 return Ok(page);
             }
@@ -152,7 +184,7 @@ impl Step<'_> {
                 request_id: None,
             };
             let done = self
-                .gateway
+                .operations
                 .eventual_batch(self.keyspace, &batch, self.context)
                 .await?;
             response.deleted = done.results.iter().filter(|it| it.found).count() as u64;
@@ -204,37 +236,39 @@ impl Step<'_> {
     }
 
     async fn encode_token(&self, page: ListedPage) -> Result<Bytes, GatewayError> {
-        let gateway = self.gateway;
+        let operations = self.operations;
         let mut token = PageToken {
             fingerprint: self.fingerprint(),
             at: Revision::ZERO,
             bucket: 0,
             key: page.encode(),
         };
-        if gateway.node().catalog().access().is_enabled() {
-            token.key = gateway
+        if operations.node.catalog().access().is_enabled() {
+            token.key = operations
+                .scanner
                 .encrypt_position(&token.key, self.context.deadline)
                 .await?;
             token.bucket = ENCRYPTED;
         }
-        Ok(token.encode(Kind::DeletePrefix, gateway.cluster()))
+        Ok(token.encode(Kind::DeletePrefix, operations.cluster))
     }
 
     /// `None` in the first step.
     async fn decode_token(&self) -> Result<Option<ListedPage>, GatewayError> {
-        let (gateway, sealed) = (self.gateway, &self.request.page_token);
+        let (operations, sealed) = (self.operations, &self.request.page_token);
         if sealed.is_empty() {
             return Ok(None);
         }
         let token = PageToken::decode(
             Kind::DeletePrefix,
-            gateway.cluster(),
+            operations.cluster,
             self.fingerprint(),
             sealed,
         )?;
         let encoded = match token.bucket {
             ENCRYPTED => {
-                gateway
+                operations
+                    .scanner
                     .decrypt_position(&token.key, self.context.deadline)
                     .await?
             }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_proto::v1;
 
 use crate::request::response::entry_bytes;
-use crate::strong::surplus::beyond_page;
+use crate::scan::surplus::beyond_page;
 
 /// The next thing to do.
 #[derive(Debug, PartialEq)]

@@ -9,7 +9,13 @@
 //! If ranges without a majority leave no revision that all can read, a weak scan reads the
 //! newest state of each range, and reports revision 0.
 
+pub(crate) mod merge;
+pub(crate) mod page_level;
+pub(crate) mod private_position;
+pub(crate) mod surplus;
+
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,32 +23,32 @@ use futures::{StreamExt, TryStreamExt, stream};
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_cluster::version::LINEARIZABLE_SCANS_VERSION;
 use quorate_proto::v1;
-use quorate_types::planted::{Bug, is_planted};
+use quorate_proto::v1::pipeline_request::Request;
+use quorate_raft::{Group, RaftNode};
 use quorate_types::{
     Mode, Operation, Partitioning, ReadLevel, Reason, Revision, Timestamp, boxed_future, prefix_end,
 };
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
+use crate::causality::Causality;
+use crate::causality::session::Session;
+use crate::eventual::EventualPath;
 use crate::request::budget::PageBudget;
 use crate::request::consistency::ReadPlan;
-use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
-use crate::request::opaque::Kind;
-use crate::request::page_token::{Fingerprint, PageToken};
 use crate::request::response::OperationResponse;
 use crate::request::{consistency, receipt, validate};
-use crate::strong::merge::{Merge, Next};
-use crate::strong::page_level::EarlierPages;
+use crate::routing::leader::AttemptError;
+use crate::routing::{RANGE_CONCURRENCY_MAX, Router};
+use crate::scan::merge::{Merge, Next};
+use crate::scan::surplus::Surplus;
+use crate::strong::StrongPath;
+use crate::strong::linearizable_snapshot::LinearizableSnapshots;
 use crate::strong::range_page::{Bounds, PageLimit, Scan};
-use crate::strong::session::Session;
-use crate::strong::surplus::Surplus;
 
-/// Maximum number of ranges that one scan asks at a time.
-pub(crate) const RANGE_CONCURRENCY_MAX: usize = 64;
 /// Maximum number of additional key intervals that one snapshot may cover.
-const SNAPSHOT_INTERVALS_MAX: usize = 256;
+pub(crate) const SNAPSHOT_INTERVALS_MAX: usize = 256;
 /// How long a weak scan waits for its ranges to agree on a recent revision.
 const STALE_AGREE_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -50,11 +56,11 @@ const STALE_AGREE_TIMEOUT: Duration = Duration::from_millis(200);
 const SESSION_SPREAD_MAX: Duration = Duration::from_secs(1);
 
 /// Rows gathered for one page, and whether there are more.
-struct PageRows {
-    entries: Vec<v1::KeyValue>,
-    has_more: bool,
-    receipts: Vec<v1::Receipt>,
-    at: Revision,
+pub(crate) struct PageRows {
+    pub(crate) entries: Vec<v1::KeyValue>,
+    pub(crate) has_more: bool,
+    pub(crate) receipts: Vec<v1::Receipt>,
+    pub(crate) at: Revision,
 }
 
 impl PageRows {
@@ -69,73 +75,33 @@ impl PageRows {
     }
 }
 
-impl Gateway {
-    /// Reads a page of a prefix or an interval.
-    ///
-    /// # Errors
-    ///
-    /// `PAGE_TOKEN_MISMATCH`, `REVISION_COLLECTED`, `REVISION_FUTURE`; else see [`GatewayError`].
-    #[boxed_future]
-    pub(crate) async fn scan(
-        &self,
-        request: v1::ScanRequest,
-        context: Context,
-    ) -> Result<v1::ScanResponse, GatewayError> {
-        let catalog = self.node().catalog();
-        let keyspace = keyspace(&catalog, &request.keyspace)?;
-        let (rows, bytes) = validate::page(request.limit, request.bytes_max)?;
-        let limit = PageLimit { rows, bytes };
-        let full_bounds = Bounds {
-            reverse: request.reverse,
-            ..bounds_of([&request.prefix, &request.start, &request.end], keyspace)?
-        };
-        let fingerprint = fingerprint_of(&request, keyspace);
-        let (bounds, earlier) = self.resume_bounds(&request, full_bounds, fingerprint)?;
-        let revisions = (Revision(request.at_revision), earlier.at);
-        let (plan, session, at) =
-            self.plan_paged_read(keyspace, &request.consistency, revisions)?;
-        let (session, bounds) = (&session, &bounds);
-        let is_resumed = !request.page_token.is_empty();
-        let others = &request.snapshot_with[..];
-        if others.len() > SNAPSHOT_INTERVALS_MAX {
-            let problem = format!("at most {SNAPSHOT_INTERVALS_MAX} intervals are allowed");
-            return Err(GatewayError::field("snapshot_with", problem));
+/// Reads the pages of several ranges from either path, at one snapshot.
+pub(crate) struct Scanner {
+    node: RaftNode,
+    router: Arc<Router>,
+    causality: Arc<Causality>,
+    strong: Arc<StrongPath>,
+    snapshots: Arc<LinearizableSnapshots>,
+    eventual: Arc<EventualPath>,
+}
+
+impl Scanner {
+    pub(crate) fn new(
+        node: RaftNode,
+        router: Arc<Router>,
+        causality: Arc<Causality>,
+        strong: Arc<StrongPath>,
+        snapshots: Arc<LinearizableSnapshots>,
+        eventual: Arc<EventualPath>,
+    ) -> Scanner {
+        Scanner {
+            node,
+            router,
+            causality,
+            strong,
+            snapshots,
+            eventual,
         }
-        let plan = &plan;
-        let mut page = self
-            .run_ladder(plan, &context, |rung, context| {
-                let keys_only = request.keys_only;
-                async move {
-                    let level = earlier.level(plan, rung.level);
-                    let scan = Scan {
-                        keyspace,
-                        keys_only,
-                        level,
-                        session,
-                        context,
-                    };
-                    if let Some(forwarded) = context.forwarded {
-                        return self
-                            .scan_forwarded(&scan, forwarded.range, bounds, at, limit)
-                            .await;
-                    }
-                    let at = match at {
-                        None if !others.is_empty() && self.verifies_snapshot(&scan) => {
-                            Some(self.snapshot_with(&scan, bounds, others).await?)
-                        }
-                        at => at,
-                    };
-                    let page_rows = self.gather(&scan, bounds, at, is_resumed, limit).await?;
-                    let rung = earlier.next_rung(plan, level);
-                    Ok(self.build_page(&scan, bounds, fingerprint, rung, page_rows))
-                }
-            })
-            .await?;
-        earlier.correct_receipt(page.receipt(), plan, Revision(request.at_revision));
-        page.keyspace_incarnation = keyspace.incarnation.max(1);
-        let restore = keyspace.restore.as_ref();
-        page.is_restored = restore.is_some_and(|restore| restore.includes(&request.prefix));
-        Ok(page)
     }
 
     /// The read plan, session and revision of a paginated read. `requested_at` comes from the request and
@@ -161,45 +127,10 @@ impl Gateway {
         let consistency = log_only.as_ref().or(consistency.as_ref());
         let mode = keyspace.options.mode;
         let plan = consistency::read_plan(&keyspace.name, mode, operation, consistency)?;
-        Ok((plan, self.session(keyspace, consistency)?, at))
+        Ok((plan, self.causality.session(keyspace, consistency)?, at))
     }
 
-    /// The bounds and snapshot of a later page.
-    fn resume_bounds(
-        &self,
-        request: &v1::ScanRequest,
-        full_bounds: Bounds,
-        fingerprint: u64,
-    ) -> Result<(Bounds, EarlierPages), GatewayError> {
-        if request.page_token.is_empty() {
-            return Ok((full_bounds, EarlierPages::default()));
-        }
-        let token =
-            PageToken::decode(Kind::Scan, self.cluster(), fingerprint, &request.page_token)?;
-        let earlier = EarlierPages::from(&token);
-        // The token is untrusted input: it must not reach beyond the request's own bounds.
-        let bounds = if full_bounds.reverse {
-            // An empty end means unbounded.
-            let is_below = full_bounds.end.is_empty() || token.key < full_bounds.end;
-            let is_within = !token.key.is_empty() && is_below;
-            Bounds {
-                end: if is_within {
-                    token.key
-                } else {
-                    full_bounds.end
-                },
-                ..full_bounds
-            }
-        } else {
-            Bounds {
-                start: token.key.max(full_bounds.start),
-                ..full_bounds
-            }
-        };
-        Ok((bounds, earlier))
-    }
-
-    async fn scan_forwarded(
+    pub(crate) async fn scan_forwarded(
         &self,
         scan: &Scan<'_>,
         range: quorate_types::RangeId,
@@ -213,7 +144,7 @@ impl Gateway {
     }
 
     /// The rows of one page, from as many ranges as it takes.
-    async fn gather(
+    pub(crate) async fn gather(
         &self,
         scan: &Scan<'_>,
         bounds: &Bounds,
@@ -262,6 +193,7 @@ impl Gateway {
         if self.verifies_snapshot(scan) {
             self.await_session_writes(scan, ranges).await?;
             return self
+                .snapshots
                 .linearizable_revision(ranges, scan.context.deadline)
                 .await
                 .map(Some);
@@ -283,8 +215,8 @@ impl Gateway {
             ReadLevel::Linearizable => Ok(Some(newest)),
             ReadLevel::Bounded(age) => {
                 // Each range was fresh enough when asked, but those asked first may no longer be.
-                let now = self.node().now();
-                let allowed = age.saturating_sub(self.node().clock_uncertainty().unwrap_or(age));
+                let now = self.node.now();
+                let allowed = age.saturating_sub(self.node.clock_uncertainty().unwrap_or(age));
                 if allowed.is_zero() {
                     // No clock can show that an older state is fresh enough.
                     return Ok(Some(newest.max(oldest)));
@@ -326,7 +258,7 @@ impl Gateway {
         let spread = Duration::from_micros(newest.0 - oldest.0);
         let prefers_oldest = scan.level == ReadLevel::Session
             && spread <= SESSION_SPREAD_MAX.min(scan.keyspace.options.history / 2);
-        let timeout = self.node().scaled_timeout(STALE_AGREE_TIMEOUT);
+        let timeout = self.node.scaled_timeout(STALE_AGREE_TIMEOUT);
         if !prefers_oldest && self.probe_all(scan, ranges, newest, timeout).await.is_ok() {
             return Some(newest);
         }
@@ -343,7 +275,7 @@ impl Gateway {
 
     /// The revision of a linearizable snapshot of the scan's keys and of `others`.
     #[boxed_future]
-    async fn snapshot_with(
+    pub(crate) async fn snapshot_with(
         &self,
         scan: &Scan<'_>,
         bounds: &Bounds,
@@ -352,7 +284,7 @@ impl Gateway {
         self.await_session_writes(scan, &ranges_within(scan.keyspace, bounds))
             .await?;
         loop {
-            let catalog = self.node().catalog();
+            let catalog = self.node.catalog();
             let mut intervals = vec![(keyspace(&catalog, &scan.keyspace.name)?, bounds.clone())];
             for other in others {
                 let keyspace = keyspace(&catalog, &other.keyspace)?;
@@ -370,10 +302,14 @@ impl Gateway {
             }
             let ranges: Vec<_> = ranges.into_values().collect();
             let deadline = scan.context.deadline;
-            match self.linearizable_revision(&ranges, deadline).await {
+            match self
+                .snapshots
+                .linearizable_revision(&ranges, deadline)
+                .await
+            {
                 // The caller retries only for ranges of the scan's own keyspace.
                 Err(GatewayError::RangeEnded { range, .. }) if !scan.context.is_expired() => {
-                    self.wait_for_successors(range).await;
+                    self.router.wait_for_successors(range).await;
                 }
                 chosen => return chosen,
             }
@@ -393,9 +329,9 @@ impl Gateway {
     }
 
     /// Whether the scan is linearizable, and all nodes know how to verify its snapshot.
-    fn verifies_snapshot(&self, scan: &Scan<'_>) -> bool {
+    pub(crate) fn verifies_snapshot(&self, scan: &Scan<'_>) -> bool {
         scan.level == ReadLevel::Linearizable
-            && self.node().catalog().cluster_version() >= LINEARIZABLE_SCANS_VERSION
+            && self.node.catalog().cluster_version() >= LINEARIZABLE_SCANS_VERSION
     }
 
     /// Asks each range for the revision at which it would serve the scan's level.
@@ -443,7 +379,7 @@ impl Gateway {
             keyspace: scan.keyspace,
             keys_only: true,
             level: scan.level,
-            session: &Session::none(self.binding(scan.keyspace)),
+            session: &Session::none(self.causality.binding(scan.keyspace)),
             context: scan.context.until(until),
         };
         let mut closing = Vec::with_capacity(ranges.len());
@@ -545,36 +481,38 @@ impl Gateway {
         Ok(page_rows)
     }
 
-    fn build_page(
+    /// Reads a page of one range at `at`. Without `at`, the replica chooses a revision that fits the level,
+    /// and returns it in the response (zero if the keyspace keeps no history).
+    #[boxed_future]
+    pub(crate) async fn range_page(
         &self,
         scan: &Scan<'_>,
+        range: &RangeView,
         bounds: &Bounds,
-        fingerprint: u64,
-        rung: u16,
-        mut page_rows: PageRows,
-    ) -> v1::ScanResponse {
-        let last = page_rows.entries.last().filter(|_| page_rows.has_more);
-        let next_page_token = last.map_or_else(Bytes::new, |last| {
-            let next = bounds.after(&last.key);
-            let key = if bounds.reverse { next.end } else { next.start };
-            let token = PageToken {
-                fingerprint,
-                at: page_rows.at,
-                bucket: rung,
-                key,
-            };
-            token.encode(Kind::Scan, self.cluster())
-        });
-        if is_planted(Bug::LoseBorderRow) && page_rows.has_more {
-            page_rows.entries.pop();
+        at: Option<Revision>,
+        limit: PageLimit,
+    ) -> Result<v1::ScanResponse, GatewayError> {
+        let request = || Request::Scan(scan.to_wire(bounds, at, limit));
+        if let Some(copies) = scan.copies() {
+            if let Some(page) = self
+                .router
+                .forward_page(range, &scan.context, copies, request)
+                .await?
+            {
+                return Ok(page);
+            }
+            return self.eventual.page(scan, range, bounds, copies, limit).await;
         }
-        v1::ScanResponse {
-            next_page_token,
-            at_revision: page_rows.at.0,
-            receipt: Some(merge_receipts(scan, page_rows.receipts)),
-            entries: page_rows.entries,
-            ..v1::ScanResponse::default()
-        }
+        let serve_local = |group: Arc<Group>| async move {
+            let snapshot = self.strong.await_page_snapshot(scan, &group, at).await?;
+            let page = self
+                .strong
+                .read_local_page(scan, range, bounds, &group, snapshot, limit);
+            page.await.map_err(AttemptError::Rejected)
+        };
+        self.router
+            .route(&scan.route_params(range, at), serve_local, request)
+            .await
     }
 }
 
@@ -652,19 +590,6 @@ pub(crate) fn bounds_of(
         end: ends.filter(|end| !end.is_empty()).min().unwrap_or_default(),
         reverse: false,
     })
-}
-
-/// Hashes the parameters that must be the same on every page. The page size may change.
-fn fingerprint_of(request: &v1::ScanRequest, keyspace: &KeyspaceView) -> u64 {
-    Fingerprint::new(keyspace.id)
-        .bytes(&request.prefix)
-        .bytes(&request.start)
-        .bytes(&request.end)
-        .number(u64::from(request.reverse))
-        .number(u64::from(request.keys_only))
-        .number(request.at_revision)
-        .levels(request.consistency.as_ref())
-        .finish()
 }
 
 /// Merges the receipts of several ranges.

@@ -6,9 +6,10 @@ use quorate_cluster::catalog::next_epoch;
 use quorate_types::RangeId;
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
+use crate::random::random_bytes;
 use crate::request::errors::GatewayError;
 use crate::request::opaque;
+use crate::scan::Scanner;
 
 /// The error of a node that cannot obtain the key. The client may retry.
 fn key_unavailable() -> GatewayError {
@@ -18,25 +19,25 @@ fn key_unavailable() -> GatewayError {
     }
 }
 
-impl Gateway {
+impl Scanner {
     /// Fails with `NO_MAJORITY` if the cluster has no key yet and the catalog cannot be changed.
     pub(crate) async fn encrypt_position(
         &self,
         position: &[u8],
         deadline: Instant,
     ) -> Result<Bytes, GatewayError> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let mut secret = catalog.access().session_key().clone();
         if secret.is_empty() {
             // Earlier releases created the key only with the first password.
-            let random = self.random_bytes::<32>();
-            let updated = self.node().update_catalog(deadline, |base| {
+            let random = random_bytes::<32>(&self.node);
+            let updated = self.node.update_catalog(deadline, |base| {
                 Ok(with_session_key(next_epoch(base), &random))
             });
             let updated = updated.await.map_err(|_| key_unavailable())?;
             secret = updated.access().session_key().clone();
         }
-        Ok(opaque::encrypt(&secret, self.random_bytes(), position))
+        Ok(opaque::encrypt(&secret, random_bytes(&self.node), position))
     }
 
     /// Fails with `PAGE_TOKEN_MISMATCH`, or with `NO_MAJORITY` if this node fails to learn the key.
@@ -45,9 +46,9 @@ impl Gateway {
         encrypted: &[u8],
         deadline: Instant,
     ) -> Result<Bytes, GatewayError> {
-        let mut catalog = self.node().catalog();
+        let mut catalog = self.node.catalog();
         if catalog.access().session_key().is_empty() {
-            catalog = self.newest_or_local_catalog(deadline).await;
+            catalog = self.router.newest_or_local_catalog(deadline).await;
         }
         let secret = catalog.access().session_key();
         if secret.is_empty() {

@@ -1,4 +1,5 @@
-//! Batches at eventual levels. Each operation is served as a request of its own.
+//! Batch: many independent operations. The log serves them range by range. At eventual levels, each
+//! operation is served as a request of its own.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,16 +8,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures::StreamExt;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::v1::{self, pipeline_request::Request};
+use quorate_types::boxed_future;
 use tokio::sync::Mutex;
 use tokio::task::unconstrained;
 
-use crate::gateway::Gateway;
+use crate::operations::Operations;
 use crate::request::budget::{ResponseBudget, omitted_result, part_concurrency};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-use crate::request::receipt;
+use crate::request::key::keyspace;
 use crate::request::response::{OperationResponse, detached, effect_of_batch, is_get};
 use crate::request::validate::operation_key;
+use crate::request::{consistency, receipt, validate};
 
 /// Maximum number of operations of one batch that run at a time.
 const BATCH_CONCURRENCY_MAX: usize = 64;
@@ -25,7 +28,34 @@ const BATCH_SEQUENCE_STRIDE: u64 = 1 << 16;
 /// XORed into the client ID, so that the request IDs of a batch's operations differ from the client's own.
 const BATCH_CLIENT_MASK: u64 = 0xba7c_4000_0000_0000;
 
-impl Gateway {
+impl Operations {
+    /// Runs many independent operations.
+    ///
+    /// # Errors
+    ///
+    /// The request is invalid, or no part of it succeeded. Otherwise each result has its own error. A get
+    /// whose value does not fit the response fails with `RESPONSE_TOO_LARGE`; that does not affect writes.
+    #[boxed_future]
+    pub(crate) async fn batch(
+        &self,
+        request: v1::BatchRequest,
+        context: Context,
+    ) -> Result<v1::BatchResponse, GatewayError> {
+        let catalog = self.node.catalog();
+        let keyspace = keyspace(&catalog, &request.keyspace)?;
+        validate::batch(&request.operations, &keyspace.options)?;
+        self.schemas
+            .check(&keyspace.options, context.deadline, |checker| {
+                checker.operations("operations", &request.operations)
+            })
+            .await?;
+        let (mode, requested_levels) = (keyspace.options.mode, request.consistency.as_ref());
+        if consistency::is_eventual(mode, requested_levels) {
+            return self.eventual_batch(keyspace, &request, context).await;
+        }
+        self.strong.batch(keyspace, request, context).await
+    }
+
     /// Runs a batch in the eventual store, each operation independently. Those of one key run in order.
     pub(crate) async fn eventual_batch(
         &self,
@@ -33,8 +63,10 @@ impl Gateway {
         request: &v1::BatchRequest,
         context: Context,
     ) -> Result<v1::BatchResponse, GatewayError> {
-        let session = self.session(keyspace, request.consistency.as_ref())?;
-        let mut budget = ResponseBudget::new(self.admission());
+        let session = self
+            .causality
+            .session(keyspace, request.consistency.as_ref())?;
+        let mut budget = ResponseBudget::new(&self.admission);
         let is_full = &AtomicBool::new(false);
         let mut served = Vec::with_capacity(request.operations.len());
         let mut key_locks: HashMap<_, Arc<Mutex<()>>> = HashMap::new();

@@ -8,15 +8,16 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use quorate_cluster::catalog::RangeView;
 use quorate_eventual::{
-    EventualError, ScanRequest, SessionDots, SessionRequirement, WriteRequest, WriteRung,
+    EventualError, EventualNode, ScanRequest, SessionDots, SessionRequirement, WriteRequest,
+    WriteRung,
 };
 use quorate_proto::internal::cache_scan::Cutoff;
 use quorate_proto::internal::{CacheScan, CacheScanResult};
+use quorate_raft::RaftNode;
 use quorate_types::causal::{KeyState, Update};
 use quorate_types::{Ack, Author, Copies, RangeId, Timestamp, boxed_future};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 
 /// A scan returns after the page with which it reaches this duration.
@@ -45,7 +46,20 @@ fn select(cutoff: &mut Cutoff, age: u64, bytes: u64) -> bool {
     age > cutoff.age
 }
 
-impl Gateway {
+/// Measures and evicts the keys of this node's replicas of caches.
+pub(crate) struct CacheScanner {
+    node: RaftNode,
+    eventual_store: EventualNode,
+}
+
+impl CacheScanner {
+    pub(crate) fn new(node: RaftNode, eventual_store: EventualNode) -> CacheScanner {
+        CacheScanner {
+            node,
+            eventual_store,
+        }
+    }
+
     /// Runs one step of a scan on this node's replica.
     ///
     /// # Errors
@@ -57,16 +71,16 @@ impl Gateway {
         id: RangeId,
         mut scan: CacheScan,
     ) -> Result<CacheScanResult, GatewayError> {
-        let catalog = self.node().catalog();
+        let catalog = self.node.catalog();
         let (keyspace, range) = catalog
             .range(id)
             .ok_or(GatewayError::RangeMoved { range: id })?;
         let prefix_bytes = keyspace.options.partitioning.prefix_bytes();
         // A replica that is still being filled scans another one, whose changes it does not count.
         let changes = self
-            .eventual()
+            .eventual_store
             .changes(id)
-            .filter(|_| self.eventual().is_filled(id));
+            .filter(|_| self.eventual_store.is_filled(id));
         let mut result = CacheScanResult {
             changes,
             ..CacheScanResult::default()
@@ -115,7 +129,7 @@ impl Gateway {
             return Ok(None);
         };
         tokio::task::yield_now().await;
-        let page = self.eventual().scan(ScanRequest {
+        let page = self.eventual_store.scan(ScanRequest {
             range: range.id,
             start,
             end: Bytes::new(),
@@ -152,7 +166,7 @@ impl Gateway {
             sent_at: None,
             is_retry: false,
             expiry: None,
-            timestamp: self.node().clock(),
+            timestamp: self.node.clock(),
             author: Author::NONE,
             request_id: None,
             digest: 0,
@@ -160,6 +174,6 @@ impl Gateway {
             // Wait for a quorum if there is one, so that eviction does not outpace the other replicas.
             rungs: vec![rung(Copies::Quorum), rung(Copies::One)],
         };
-        self.eventual().write(&request).await.map(drop)
+        self.eventual_store.write(&request).await.map(drop)
     }
 }

@@ -19,20 +19,29 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Copies, Mode, RangeId, ReadLevel, Revision, boxed_future};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
+use crate::causality::Causality;
 use crate::request::consistency;
 use crate::request::errors::GatewayError;
 use crate::request::errors::text::truncate_message;
 use crate::request::fields::SESSION_BEGIN;
 use crate::request::key::{KeyRef, identity_of};
-use crate::request::receipt::Timing;
 use crate::request::session_lineage::{self, UnprovenEntries};
 use crate::request::session_token::{
     Binding, KeyspaceTag, MIXED_INTERVALS_MAX, RANGE_INTERVALS_KEPT, RANGE_INTERVALS_MAX,
     SeenWrites, SessionToken,
 };
-use crate::routing::leader::AttemptError;
-use crate::strong::read_point::{CATCH_UP_TIMEOUT, ReadRequirement, ReadSnapshot};
+
+/// Maximum time for one replica to catch up with a session or to close a timestamp, among near nodes.
+pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The state that a read requires of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadRequirement {
+    /// The newest state that the level guarantees, and at least this revision, which the session has seen.
+    Level(ReadLevel, Revision),
+    /// The state as of one revision.
+    At(Revision),
+}
 
 /// Polling interval while waiting for a replica's log.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -58,7 +67,7 @@ pub(crate) struct Session {
     /// The token as the client sent it.
     sealed: Bytes,
     /// Whether the client prefers state older than the session to an error.
-    best_available: bool,
+    pub(crate) best_available: bool,
     /// Whether committed state includes eventual writes, whose dots the log did not assign.
     is_mixed: bool,
     /// Whether nodes before cluster version 10 may have to decode the token.
@@ -383,7 +392,7 @@ pub(crate) fn describe_missing(missing: &Dots) -> String {
     }
 }
 
-impl Gateway {
+impl Causality {
     /// The session of a request of a keyspace.
     ///
     /// # Errors
@@ -403,7 +412,7 @@ impl Gateway {
             ..session
         };
         if let Some(token) = &mut session.token {
-            let catalog = self.node().catalog();
+            let catalog = self.node.catalog();
             session.unproven = session_lineage::translate(token, &catalog, keyspace);
             session.has_old_readers = catalog.cluster_version() < ONE_COPY_VERSION;
             if session.is_mixed {
@@ -419,7 +428,7 @@ impl Gateway {
         let groups: Vec<Arc<Group>> = token
             .ranges()
             .filter(|(_, seen)| seen.is_widened || seen.dots.intervals() > RANGE_INTERVALS_MAX)
-            .filter_map(|(range, _)| self.node().group(range))
+            .filter_map(|(range, _)| self.node.group(range))
             .collect();
         for group in groups {
             drop_committed_dots(token, &group);
@@ -430,7 +439,7 @@ impl Gateway {
     /// views of an idle range would never reach it otherwise.
     pub(crate) fn advance_for_session(&self, session: &Session, range: RangeId) {
         if session.is_inferred(range)
-            && let Some(group) = self.node().group(range)
+            && let Some(group) = self.node.group(range)
             && let revision = session.required(range).revision
             && group.closed() < revision
         {
@@ -441,49 +450,9 @@ impl Gateway {
     /// The cluster and keyspace identity that the keyspace's tokens are bound to.
     pub(crate) fn binding(&self, keyspace: &KeyspaceView) -> Binding {
         (
-            self.cluster(),
+            self.cluster,
             KeyspaceTag::from_identity(&identity_of(keyspace)),
         )
-    }
-
-    /// Like `await_read_point`, but also waits for the writes that the session has seen in either store, for `key` or
-    /// for the whole range.
-    pub(crate) async fn await_session_read_point(
-        &self,
-        group: &Arc<Group>,
-        key: Option<&[u8]>,
-        requirement: ReadRequirement,
-        session: &Session,
-        deadline: Instant,
-    ) -> Result<ReadSnapshot, AttemptError> {
-        let missing = match (requirement, session.has_token()) {
-            (ReadRequirement::Level(..), true) => {
-                let waiting = self.await_session_commits(group, key, session, deadline);
-                waiting.await.map_err(AttemptError::Retryable)?
-            }
-            (ReadRequirement::Level(..), false) | (ReadRequirement::At(_), _) => String::new(),
-        };
-        let timing = Timing::start();
-        match self
-            .await_read_point(group, key, requirement, deadline)
-            .await
-        {
-            Ok(snapshot) => Ok(ReadSnapshot {
-                missing,
-                ..snapshot
-            }),
-            Err(AttemptError::Retryable(GatewayError::NotCaughtUp { wanted, .. }))
-                if session.best_available && !is_stronger_than_session(requirement) =>
-            {
-                Ok(ReadSnapshot {
-                    missing: format!("the log up to {wanted} {missing}")
-                        .trim_end()
-                        .to_owned(),
-                    ..self.newest_snapshot(group, timing.confirmed())
-                })
-            }
-            Err(failure) => Err(failure),
-        }
     }
 
     /// Waits until the locally applied log has the writes that the session has seen, for `key` or for the
@@ -506,7 +475,7 @@ impl Gateway {
         if let Some(key) = key {
             // A fence speeds up absorption. If it fails, regular absorption may still be in time.
             let key = Bytes::copy_from_slice(key);
-            if let Err(error) = self.eventual().fence(range, &key, until).await {
+            if let Err(error) = self.eventual_store.fence(range, &key, until).await {
                 tracing::debug!(%range, %error, "failed to fence a session's writes");
             }
         }
@@ -527,14 +496,6 @@ impl Gateway {
         let missing = Box::new(missing);
         Err(GatewayError::SessionBehind { range, missing })
     }
-}
-
-/// Whether the level has a guarantee beyond the session's, which `best_available` must not weaken.
-fn is_stronger_than_session(requirement: ReadRequirement) -> bool {
-    !matches!(
-        requirement,
-        ReadRequirement::Level(ReadLevel::Session | ReadLevel::Stale, _)
-    )
 }
 
 /// The protobuf consistency field for one level and a session.

@@ -4,6 +4,9 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::{self, StreamExt};
 use quorate_cluster::catalog::RangeView;
 use quorate_cluster::transport::CallError;
 use quorate_proto::internal::transaction_answer::{Answer, Prepared, Refused, Verdict};
@@ -16,10 +19,9 @@ use quorate_proto::v1;
 use quorate_raft::machine::transactions::{Attempt, Verdict as Decided};
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal, TxnResult};
 use quorate_raft::{Group, ProposeError};
-use quorate_types::{LeaseId, NodeId, RangeId, boxed_future};
+use quorate_types::{LeaseId, NodeId, RangeId, Revision, boxed_future};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
 use crate::request::budget::{omitted_error, omitted_result};
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::unexpected_outcome;
@@ -27,7 +29,11 @@ use crate::request::request_ids::command_without_id;
 use crate::request::response::key_value;
 use crate::routing::attempt::{self, Policy, Prefer};
 use crate::routing::leader::AttemptError;
+use crate::strong::StrongPath;
 use crate::strong::linearizable_snapshot::mark_locally;
+
+/// Maximum number of ranges that are asked at a time.
+pub(super) const STEP_CONCURRENCY_MAX: usize = 16;
 
 /// Maximum time to wait for one response before the step is resent.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -35,7 +41,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// reservations and restarts, because the scan may be waiting for them.
 const PAUSE_WAIT_MAX: Duration = Duration::from_millis(5);
 
-impl Gateway {
+impl StrongPath {
     /// Runs a step on the leader of a range.
     ///
     /// # Errors
@@ -52,7 +58,7 @@ impl Gateway {
             .await
     }
 
-    /// As [`Gateway::run_step`], for a transaction or read that began at `started`.
+    /// As [`StrongPath::run_step`], for a transaction or read that began at `started`.
     #[boxed_future]
     pub(crate) async fn run_step_since(
         &self,
@@ -62,10 +68,10 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<Answer, GatewayError> {
         let policy = Policy::for_request(Prefer::Leader, Instant::now(), deadline);
-        let mut search = self.search(range, policy);
+        let mut search = self.router.search(range, policy);
         let mut last_error = None;
         while let Some(node) = search.next().await {
-            let result = if node == self.node_id() {
+            let result = if node == self.node.node_id() {
                 let until = deadline.min(Instant::now() + RESPONSE_TIMEOUT);
                 self.run_local_step(range.id, step.clone(), started, until)
                     .await
@@ -80,12 +86,12 @@ impl Gateway {
                 Err(AttemptError::Retryable(error)) => last_error = Some(error),
                 Err(AttemptError::Unknown) => {}
             }
-            if self.node().catalog().has_ended(range.id) {
+            if self.node.catalog().has_ended(range.id) {
                 let (range, handle) = (range.id, None);
                 return Err(GatewayError::RangeEnded { range, handle });
             }
         }
-        let missing = self.unreachable_replicas(range);
+        let missing = self.router.unreachable_replicas(range);
         if !attempt::has_majority(range, &missing) {
             let range = range.id;
             return Err(GatewayError::NoMajority { range, missing });
@@ -101,7 +107,7 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<Answer, GatewayError> {
         loop {
-            let catalog = self.node().catalog();
+            let catalog = self.node.catalog();
             let mut keyspaces = catalog.keyspaces().iter();
             let keyspace = keyspaces.find(|item| key.starts_with(&item.id.0.to_be_bytes()));
             let Some(keyspace) = keyspace else {
@@ -114,7 +120,7 @@ impl Gateway {
                 .await
             {
                 Err(GatewayError::RangeEnded { range, .. }) if Instant::now() < deadline => {
-                    self.wait_for_successors(range).await;
+                    self.router.wait_for_successors(range).await;
                 }
                 result => return result,
             }
@@ -137,12 +143,12 @@ impl Gateway {
             step: Some(step.clone()),
             age_micros: u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX),
         };
-        match self.node().call_peer(node, range, request, remaining).await {
+        match self.node.call_peer(node, range, request, remaining).await {
             Ok(TransactionAnswer {
                 answer: Some(Answer::Refused(refused)),
             }) => {
                 if refused.has_ended {
-                    self.node().record_ended(range);
+                    self.node.record_ended(range);
                 }
                 Err(match refused.error {
                     Some(error) => AttemptError::Rejected(GatewayError::Remote(Box::new(error))),
@@ -155,7 +161,7 @@ impl Gateway {
             Ok(TransactionAnswer {
                 answer: Some(response),
             }) => {
-                self.record_served_by(range, node);
+                self.router.record_served_by(range, node);
                 Ok(response)
             }
             Err(CallError::NotSent(_)) => Err(AttemptError::Redirect { hint: None }),
@@ -187,7 +193,7 @@ impl Gateway {
         let now = Instant::now();
         let started = now.checked_sub(Duration::from_micros(step.age_micros));
         let result = match step.step {
-            Some(step) if !self.is_stopping() => {
+            Some(step) if !self.lifecycle.is_stopping() => {
                 self.run_local_step(range, step, started.unwrap_or(now), now + timeout)
                     .await
             }
@@ -210,7 +216,7 @@ impl Gateway {
             },
             Err(AttemptError::Retryable(_) | AttemptError::Unknown) => Refused::default(),
         };
-        let has_ended = self.node().catalog().has_ended(range);
+        let has_ended = self.node.catalog().has_ended(range);
         TransactionAnswer {
             answer: Some(Answer::Refused(Refused {
                 has_ended,
@@ -226,7 +232,7 @@ impl Gateway {
         started: Instant,
         deadline: Instant,
     ) -> Result<Answer, AttemptError> {
-        let Some(group) = self.node().group(range) else {
+        let Some(group) = self.node.group(range) else {
             return Err(AttemptError::Redirect { hint: None });
         };
         if !group.is_leader() && needs_leader(&step) {
@@ -262,7 +268,7 @@ impl Gateway {
                 deleted.await.map(Answer::Deleted)
             }
             Step::CacheScan(scan) => {
-                let scanned = self.scan_cache(range, scan).await;
+                let scanned = self.cache_scanner.scan_cache(range, scan).await;
                 scanned
                     .map(Answer::CacheScanned)
                     .map_err(AttemptError::Rejected)
@@ -280,7 +286,7 @@ impl Gateway {
                 let attempt_id = Attempt::from(&attempt);
                 let mut verdict = group.verdict(attempt_id, deadline).await?;
                 // Its coordinator has lost the leadership or failed, so it will never be decided: abort it.
-                if verdict == Decided::Pending && !self.attempts().is_in_progress(attempt_id) {
+                if verdict == Decided::Pending && !self.attempts.is_in_progress(attempt_id) {
                     let abort = Finish {
                         attempt: Some(attempt),
                         ..Finish::default()
@@ -354,6 +360,34 @@ impl Gateway {
         };
         let refused = refused.unwrap_or_else(|| unexpected_outcome(&proposed));
         Err(AttemptError::Rejected(refused))
+    }
+
+    /// Makes the ranges of `keys` apply their parts of an attempt, or release them if `decided` is `None`.
+    /// Returns whether all succeeded.
+    pub(crate) async fn finish(
+        &self,
+        keys: &[Bytes],
+        attempt: Attempt,
+        decided: Option<(Revision, bool)>,
+        deadline: Instant,
+    ) -> bool {
+        let (revision, succeeded) = decided.unwrap_or_default();
+        let step = Step::Finish(Finish {
+            attempt: Some(attempt.into()),
+            revision: revision.0,
+            succeeded,
+        });
+        let mut steps: Vec<BoxFuture<'_, bool>> = Vec::new();
+        for key in keys {
+            let result = self.run_step_for_key(key, &step, deadline);
+            steps.push(Box::pin(async move { result.await.is_ok() }));
+        }
+        let mut result = stream::iter(steps).buffer_unordered(STEP_CONCURRENCY_MAX);
+        let mut are_done = true;
+        while let Some(is_done) = result.next().await {
+            are_done &= is_done;
+        }
+        are_done
     }
 }
 

@@ -40,6 +40,15 @@ impl Gateway {
 }
 
 impl<'a> Boxed<'a> {
+    /// [`Gateway::serve`] as a boxed future.
+    pub fn serve(
+        self,
+        request: Request,
+        context: Context,
+    ) -> BoxFuture<'a, Result<Response, GatewayError>> {
+        Box::pin(self.0.serve(request, context))
+    }
+
     /// Authorizes a client's request and serves it.
     pub fn authorize_and_serve(
         self,
@@ -61,7 +70,13 @@ impl<'a> Boxed<'a> {
         mut request: Request,
         context: Context,
     ) -> BoxFuture<'a, Result<Response, GatewayError>> {
-        Box::pin(async move { Ok(*self.0.execute_through_splits(&mut request, context).await?) })
+        Box::pin(async move {
+            Ok(*self
+                .0
+                .operations()
+                .execute_through_splits(&mut request, context)
+                .await?)
+        })
     }
 
     /// Writes to the eventual store, and retries if the range is split or merged.
@@ -70,104 +85,108 @@ impl<'a> Boxed<'a> {
         mut request: WriteRequest,
         context: &'a Context,
     ) -> BoxFuture<'a, Result<WriteResult, EventualError>> {
-        Box::pin(async move { self.0.write_through_splits(&mut request, context).await })
+        Box::pin(async move {
+            self.0
+                .eventual_path()
+                .write_through_splits(&mut request, context)
+                .await
+        })
     }
 }
 
-/// Defines methods of [`Boxed`] that box the future of the `Gateway` method with the same name.
+/// Defines methods of [`Boxed`] that box the future of a component's method with the same name.
 macro_rules! boxed {
-    ($(fn $name:ident($($argument:ident: $kind:ty),* $(,)?) -> $output:ty;)*) => {
+    ($(fn $component:ident.$name:ident($($argument:ident: $kind:ty),* $(,)?) -> $output:ty;)*) => {
         impl<'a> Boxed<'a> {$(
-            #[doc = concat!("`Gateway::", stringify!($name), "` as a boxed future.")]
+            #[doc = concat!("`", stringify!($component), "().",  stringify!($name), "` as a boxed future.")]
             pub fn $name(self, $($argument: $kind),*) -> BoxFuture<'a, $output> {
-                Box::pin(self.0.$name($($argument),*))
+                Box::pin(self.0.$component().$name($($argument),*))
             }
         )*}
     };
 }
 
 boxed! {
-    fn enforce_unique_indexes(keyspace: &'a KeyspaceView, deadline: Instant) -> Result<(), GatewayError>;
-    fn serve(request: Request, context: Context) -> Result<Response, GatewayError>;
-    fn next_page(
+    fn index_builder.enforce_unique_indexes(keyspace: &'a KeyspaceView, deadline: Instant) -> Result<(), GatewayError>;
+    fn watches.next_page(
         watched: &'a WatchSpec,
         range: RangeId,
         aggregate: &'a PageRequest,
     ) -> Result<Page, GatewayError>;
-    fn learn_keyspace(name: &'a str) -> ();
-    fn login(
+    fn router.learn_keyspace(name: &'a str) -> ();
+    fn authorizer.login(
         principal: &'a Principal,
         user: &'a str,
         password: String,
     ) -> Result<v1::LoginResponse, GatewayError>;
-    fn to_catalog_change(
+    fn authorizer.to_catalog_change(
         principal: &'a Principal,
         aggregate: v1::change_access_request::Change,
     ) -> Result<Change, GatewayError>;
-    fn change_catalog(
+    fn admin.change_catalog(
         deadline: Instant,
         name: &'a str,
         change: CatalogChange<'a>,
     ) -> Result<Arc<CatalogView>, GatewayError>;
-    fn change_and_propagate(deadline: Instant, change: CatalogChange<'a>) -> Result<(), UpdateError>;
-    fn change_topology(
+    fn authorizer.change_and_propagate(deadline: Instant, change: CatalogChange<'a>) -> Result<(), UpdateError>;
+    fn admin.change_topology(
         deadline: Instant,
         field: &'static str,
         change: CatalogChange<'a>,
     ) -> Result<Arc<CatalogView>, GatewayError>;
-    fn create_keyspace(
+    fn admin.create_keyspace(
         request: v1::CreateKeyspaceRequest,
         deadline: Instant,
     ) -> Result<v1::CreateKeyspaceResponse, GatewayError>;
-    fn alter_keyspace(
+    fn admin.alter_keyspace(
         request: v1::AlterKeyspaceRequest,
         deadline: Instant,
     ) -> Result<v1::AlterKeyspaceResponse, GatewayError>;
-    fn drop_keyspace(
+    fn admin.drop_keyspace(
         request: v1::DropKeyspaceRequest,
         deadline: Instant,
     ) -> Result<v1::DropKeyspaceResponse, GatewayError>;
-    fn visible_keyspaces(
+    fn admin.visible_keyspaces(
         principal: &'a Principal,
         request: &'a v1::ListKeyspacesRequest,
     ) -> Result<v1::ListKeyspacesResponse, GatewayError>;
-    fn create_index(
+    fn admin.create_index(
         request: v1::CreateIndexRequest,
         deadline: Instant,
     ) -> Result<v1::CreateIndexResponse, GatewayError>;
-    fn drop_index(
+    fn admin.drop_index(
         request: v1::DropIndexRequest,
         deadline: Instant,
     ) -> Result<v1::DropIndexResponse, GatewayError>;
-    fn list_indexes(
+    fn admin.list_indexes(
         request: v1::ListIndexesRequest,
         deadline: Instant,
     ) -> Result<v1::ListIndexesResponse, GatewayError>;
-    fn status() -> v1::StatusResponse;
-    fn status_for(principal: &'a Principal) -> v1::StatusResponse;
-    fn overview(principal: &'a Principal) -> Overview;
-    fn explained_hot_key(key: &'a [u8], answer: &'a v1::ExplainResponse) -> Option<v1::HotKey>;
-    fn ranges(request: &'a v1::RangesRequest) -> Result<v1::RangesResponse, GatewayError>;
-    fn move_range(
+    fn admin.status() -> v1::StatusResponse;
+    fn admin.status_for(principal: &'a Principal) -> v1::StatusResponse;
+    fn admin.overview(principal: &'a Principal) -> Overview;
+    fn admin.explained_hot_key(key: &'a [u8], answer: &'a v1::ExplainResponse) -> Option<v1::HotKey>;
+    fn admin.ranges(request: &'a v1::RangesRequest) -> Result<v1::RangesResponse, GatewayError>;
+    fn admin.move_range(
         request: &'a v1::MoveRangeRequest,
         deadline: Instant,
     ) -> Result<v1::MoveRangeResponse, GatewayError>;
-    fn split_range(
+    fn admin.split_range(
         request: &'a v1::SplitRangeRequest,
         deadline: Instant,
     ) -> Result<v1::SplitRangeResponse, GatewayError>;
-    fn merge_range(
+    fn admin.merge_range(
         request: &'a v1::MergeRangeRequest,
         deadline: Instant,
     ) -> Result<v1::MergeRangeResponse, GatewayError>;
-    fn drain_node(
+    fn admin.drain_node(
         request: &'a v1::DrainNodeRequest,
         deadline: Instant,
     ) -> Result<v1::DrainNodeResponse, GatewayError>;
-    fn remove_node(
+    fn admin.remove_node(
         request: &'a v1::RemoveNodeRequest,
         deadline: Instant,
     ) -> Result<v1::RemoveNodeResponse, GatewayError>;
-    fn finish_upgrade(deadline: Instant) -> Result<ClusterVersion, GatewayError>;
-    fn repair_next(repair: &'a mut Repair) -> Option<v1::RepairProgress>;
+    fn admin.finish_upgrade(deadline: Instant) -> Result<ClusterVersion, GatewayError>;
+    fn admin.repair_next(repair: &'a mut Repair) -> Option<v1::RepairProgress>;
 }

@@ -4,10 +4,10 @@ use prost::Message;
 use quorate_cluster::transport::ENVELOPE_MAX_BYTES;
 use quorate_cluster::version::REQUEST_DIGESTS_VERSION;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_types::NodeId;
 use quorate_types::limits::RESPONSE_MAX_BYTES;
-use quorate_types::{NodeId, boxed_future};
-use tokio::time::Instant;
 
+use crate::expiry::check_clock_for_ttl;
 use crate::gateway::Gateway;
 use crate::metrics::OperationLabel;
 use crate::request::admission::RequestPermit;
@@ -17,8 +17,7 @@ use crate::request::errors::GatewayError;
 use crate::request::key::keyspace_of;
 use crate::request::receipt::as_micros;
 use crate::request::response::{
-    BoxedResult, OperationResponse, attach_guard, effect_of, is_read_only_batch, payload_bytes,
-    receipt_in,
+    BoxedResult, attach_guard, effect_of, is_read_only_batch, payload_bytes, receipt_in,
 };
 use crate::request::validate;
 
@@ -49,7 +48,7 @@ impl Gateway {
             .await
             .and_then(|mut response| {
                 if context.forwarded.is_none() {
-                    self.open_response(&mut response)?;
+                    self.shared.secrets.open_response(&mut response)?;
                 }
                 self.reserve_response_memory(&mut response, is_read_only_batch)?;
                 Ok(response)
@@ -64,7 +63,7 @@ impl Gateway {
                 self.add_region(response);
                 let latency = context.arrived.elapsed();
                 self.meters().record_served(operation, response, latency);
-                self.latencies().record(response, latency);
+                self.shared.latencies.record(response, latency);
             }
             Err(error) => self.meters().record_failure(operation, error.code()),
         }
@@ -73,28 +72,24 @@ impl Gateway {
 
     async fn admit_and_execute(&self, request: &mut Request, context: Context) -> BoxedResult {
         let _admitted = self.admit(request, &context)?;
-        if let Some(name) = self.unknown_keyspace(request) {
-            self.learn_keyspace_until(name, context.deadline).await;
+        if let Some(name) = self.shared.router.unknown_keyspace(request) {
+            self.shared
+                .router
+                .learn_keyspace_until(name, context.deadline)
+                .await;
         }
         self.check_writable(request, &context)?;
-        let _sealing_key = if context.forwarded.is_none() && self.needs_sealing(request)? {
-            self.seal_request(request, context).await?
-        } else {
-            None
-        };
+        let _sealing_key =
+            if context.forwarded.is_none() && self.shared.secrets.needs_sealing(request)? {
+                self.shared.secrets.seal_request(request, context).await?
+            } else {
+                None
+            };
         let context = self.with_digest(request, context);
-        self.execute_with_known_ranges(request, context).await
-    }
-
-    /// The request's keyspace, if the local catalog lacks it.
-    pub(crate) fn unknown_keyspace<'a>(&self, request: &'a Request) -> Option<&'a str> {
-        keyspace_of(request).filter(|name| self.node().catalog().keyspace(name).is_none())
-    }
-
-    /// Like `learn_keyspace`. After a timeout, the caller refuses its request based on the local catalog.
-    #[boxed_future]
-    pub(crate) async fn learn_keyspace_until(&self, name: &str, deadline: Instant) {
-        let _ = tokio::time::timeout_at(deadline, self.learn_keyspace(name)).await;
+        self.shared
+            .operations
+            .execute_with_known_ranges(request, context)
+            .await
     }
 
     /// Adds the digest of a client's request to its context. A forwarded request brings its own.
@@ -126,7 +121,7 @@ impl Gateway {
         }
         if context.forwarded.is_none() {
             self.check_clock()?;
-            self.check_clock_for_ttl(request)?;
+            check_clock_for_ttl(self.node(), request)?;
         }
         self.admission().admit(request_bytes(request))
     }
@@ -184,43 +179,6 @@ impl Gateway {
         }
         Ok(())
     }
-
-    /// Executes a request of any kind, without admission control.
-    pub(crate) async fn execute(&self, request: &Request, context: Context) -> BoxedResult {
-        // Each operation returns a boxed future. Otherwise every request's future would be as large as that
-        // of the largest operation, which wastes memory in callers that hold many.
-        reject_unsupported_fence(request)?;
-        match request {
-            Request::Get(body) => pack(self.get(body, context).await),
-            Request::Put(body) => pack(self.put(body, context).await),
-            Request::Delete(body) => pack(self.delete(body.clone(), context).await),
-            Request::Scan(body) => pack(self.scan(body.clone(), context).await),
-            Request::Query(body) => pack(self.query(body.clone(), context).await),
-            Request::Aggregate(body) => pack(self.aggregate(body.clone(), context).await),
-            Request::Batch(body) => pack(self.batch(body.clone(), context).await),
-            Request::CompareAndSet(body) => pack(self.compare_and_set(body.clone(), context).await),
-            Request::Txn(body) => pack(self.txn(body.clone(), context).await),
-            Request::History(body) => pack(self.history(body.clone(), context).await),
-            Request::Outcome(body) => pack(self.outcome(body.clone(), context).await),
-            Request::Update(body) => {
-                validate::map_deletes(body.change.as_ref())?;
-                pack(self.update(body.clone(), context).await)
-            }
-            Request::AwaitConverged(body) => {
-                pack(self.await_converged(body.clone(), context).await)
-            }
-            Request::LeaseGrant(body) => pack(self.lease_grant(body.clone(), context).await),
-            Request::LeaseKeepAlive(body) => {
-                pack(self.lease_keep_alive(body.clone(), context).await)
-            }
-            Request::LeaseRevoke(body) => pack(self.lease_revoke(body.clone(), context).await),
-            Request::LeaseShow(body) => pack(self.lease_show(body.clone(), context).await),
-        }
-    }
-}
-
-fn pack(result: Result<impl OperationResponse, GatewayError>) -> BoxedResult {
-    result.map(|response| Box::new(response.pack()))
 }
 
 /// Bytes of keys and values that a request carries.
@@ -246,34 +204,5 @@ pub(crate) fn request_bytes(request: &Request) -> usize {
         Request::Update(update) => {
             update.key.len() + quorate_proto::changes::bytes_of(update.change.as_ref())
         }
-    }
-}
-
-/// Rejects a fence on any request that does not support one. Fences apply to a single key.
-fn reject_unsupported_fence(request: &Request) -> Result<(), GatewayError> {
-    let consistency = match request {
-        Request::Get(get) if get.at_revision != 0 => get.consistency.as_ref(),
-        Request::Delete(delete) if delete.prefix => delete.consistency.as_ref(),
-        Request::Get(_) | Request::Put(_) | Request::Delete(_) | Request::CompareAndSet(_) => None,
-        Request::Scan(scan) => scan.consistency.as_ref(),
-        Request::Query(query) => query.consistency.as_ref(),
-        Request::Aggregate(aggregate) => aggregate.consistency.as_ref(),
-        Request::Batch(batch) => batch.consistency.as_ref(),
-        Request::Txn(txn) => txn.consistency.as_ref(),
-        Request::History(history) => history.consistency.as_ref(),
-        Request::Update(update) => update.consistency.as_ref(),
-        Request::Outcome(_)
-        | Request::AwaitConverged(_)
-        | Request::LeaseGrant(_)
-        | Request::LeaseKeepAlive(_)
-        | Request::LeaseRevoke(_)
-        | Request::LeaseShow(_) => None,
-    };
-    match consistency {
-        Some(consistency) if consistency.fence => Err(GatewayError::field(
-            "consistency.fence",
-            "a fence applies only to a get, put, delete or compare-and-set of one key at the latest revision",
-        )),
-        Some(_) | None => Ok(()),
     }
 }

@@ -15,18 +15,16 @@ use quorate_raft::Group;
 use quorate_raft::machine::live_values;
 use quorate_storage::engine::Version;
 use quorate_types::causal::{
-    Binding, Context as Seen, ContextSource, Dot, Dots, KeyState, Value, part_expiries,
+    Context as Seen, ContextSource, Dot, Dots, KeyState, Value, part_expiries,
 };
 use quorate_types::limits::RESPONSE_MAX_BYTES;
-use quorate_types::{ExpiryClock, Mode, RangeId};
+use quorate_types::{ConflictPolicy, ExpiryClock, Mode, RangeId};
 
-use crate::eventual::typed;
-use crate::gateway::Gateway;
+use crate::causality::{Causality, typed};
 use crate::planted_bugs;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-use crate::request::key::{KeyRef, identity_of, range_of};
-use crate::strong::write::Write;
+use crate::request::key::{KeyRef, range_of};
 
 /// A key as it is returned to clients.
 #[derive(Default)]
@@ -104,7 +102,7 @@ impl KeyView {
     }
 }
 
-impl Gateway {
+impl Causality {
     /// Whether `state` differs from the key's committed state. A node without a replica of the range cannot
     /// tell, and reports any live value as tentative.
     pub(crate) fn is_tentative(
@@ -115,9 +113,9 @@ impl Gateway {
         if key_ref.keyspace.options.mode != Mode::Mixed {
             return Ok(false);
         }
-        let differs = self
-            .eventual()
-            .differs_from_log(key_ref.range.id, &key_ref.key, state)?;
+        let differs =
+            self.eventual_store
+                .differs_from_log(key_ref.range.id, &key_ref.key, state)?;
         Ok(differs.unwrap_or(state.live().len() > 0))
     }
 
@@ -149,7 +147,7 @@ impl Gateway {
             return Err(GatewayError::field("consistency.fence", problem));
         }
         let (range, key) = range_of(keyspace, user_key, context)?;
-        let fenced = Box::pin(self.eventual().fence(range.id, &key, context.deadline));
+        let fenced = Box::pin(self.eventual_store.fence(range.id, &key, context.deadline));
         match fenced.await {
             Ok(_) => Ok(()),
             // Even if the fence was committed, the request itself has not started.
@@ -159,55 +157,10 @@ impl Gateway {
                     required: 1,
                     responded: 0,
                 };
-                Err(self.convert_read_error(error, range))
+                Err(self.router.convert_read_error(error, range))
             }
-            Err(error) => Err(self.convert_read_error(error, range.id)),
+            Err(error) => Err(self.router.convert_read_error(error, range.id)),
         }
-    }
-
-    /// The dots that the client of a strong write has seen, encoded for the log entry. They come from its
-    /// causal context, or else from its session. Sets `write.reads_state` if the write must wait for the session's writes.
-    pub(crate) fn encode_seen_dots(
-        &self,
-        keyspace: &KeyspaceView,
-        user_key: &Bytes,
-        sealed: Option<&Bytes>,
-        write: &mut Write<'_>,
-    ) -> Result<Bytes, GatewayError> {
-        let is_mixed = keyspace.options.mode == Mode::Mixed;
-        let Some(sealed) = sealed else {
-            let range = write.range.id;
-            let uncommitted = |dots: Dots| match self.node().group(range) {
-                Some(group) => group.uncommitted(None, &dots),
-                None => dots,
-            };
-            let (seen, must_wait) =
-                write
-                    .session
-                    .before_strong_write(range, &write.key, uncommitted);
-            write.reads_state |= must_wait;
-            return Ok(if seen.is_empty() {
-                Bytes::new()
-            } else {
-                seen.to_bytes()
-            });
-        };
-        if !is_mixed {
-            let problem = "a context requires a keyspace in mixed or eventual mode";
-            return Err(GatewayError::field("context", problem));
-        }
-        let binding = identity_of(keyspace);
-        let binding = Binding {
-            cluster: self.node().cluster().as_bytes(),
-            keyspace: &binding,
-            key: user_key,
-        };
-        if sealed.is_empty() {
-            return Ok(Dots::new().to_bytes());
-        }
-        let seen = Seen(sealed.clone()).open(&binding);
-        // Committed values are replaced anyway, but those that the client had not seen are counted.
-        Ok(seen.map_err(EventualError::from)?.to_bytes())
     }
 
     /// The committed state of a key in a mixed keyspace: its values, and the context that the reader sends
@@ -235,7 +188,7 @@ impl Gateway {
         range: RangeId,
         mut live: impl Iterator<Item = &'a (Dot, Value)>,
     ) -> ContextSource {
-        let now = LazyCell::new(|| self.node().expiry_clock());
+        let now = LazyCell::new(|| self.node.expiry_clock());
         let visible = live.find(|(_, value)| value.expiry.is_none() || value.is_visible(*now));
         ContextSource {
             range,
@@ -250,8 +203,8 @@ impl Gateway {
         seen: &Dots,
         source: ContextSource,
     ) -> Bytes {
-        let is_supported = self.node().catalog().cluster_version() >= CONTEXT_SOURCE_VERSION;
-        key_ref.with_binding(self.node().cluster(), |binding| {
+        let is_supported = self.node.catalog().cluster_version() >= CONTEXT_SOURCE_VERSION;
+        key_ref.with_binding(self.node.cluster(), |binding| {
             Seen::seal_with_source(seen, binding, is_supported.then_some(source)).0
         })
     }
@@ -262,7 +215,7 @@ impl Gateway {
         key_ref: &KeyRef<'_>,
         version: Option<Version>,
     ) -> Result<KeyView, GatewayError> {
-        self.version_view_at(key_ref, version, self.node().expiry_clock())
+        self.version_view_at(key_ref, version, self.node.expiry_clock())
     }
 
     /// Like `version_view`, evaluated at the time `now`.
@@ -300,7 +253,7 @@ impl Gateway {
         key_ref: &KeyRef<'_>,
         state: &KeyState,
     ) -> Result<KeyView, GatewayError> {
-        self.key_view_at(key_ref, state, self.node().expiry_clock())
+        self.key_view_at(key_ref, state, self.node.expiry_clock())
     }
 
     fn key_view_at(
@@ -331,5 +284,54 @@ impl Gateway {
             context: Bytes::new(),
             seen: None,
         })
+    }
+
+    /// The dots of a context that a client sent.
+    pub(crate) fn decode_context(
+        &self,
+        key_ref: &KeyRef<'_>,
+        sealed: Option<&Bytes>,
+    ) -> Result<Option<Dots>, GatewayError> {
+        let Some(sealed) = sealed else {
+            return Ok(None);
+        };
+        if sealed.is_empty() {
+            return Ok(Some(Dots::new()));
+        }
+        let seen = key_ref.with_binding(self.node.cluster(), |binding| {
+            Seen(sealed.clone()).open(binding)
+        });
+        Ok(Some(seen.map_err(EventualError::from)?))
+    }
+
+    /// The dot of a value that the reader of a context was shown, if the context records one.
+    pub(crate) fn shown_dot_of_context(&self, sealed: &Bytes) -> Option<Dot> {
+        let source = Seen(sealed.clone()).source(self.node.cluster().as_bytes());
+        source?.shown
+    }
+
+    /// The number of siblings that a read reports. Elements of a set, amounts of a counter and expired
+    /// values are not siblings.
+    pub(crate) fn count_siblings(&self, keyspace: &KeyspaceView, state: &KeyState) -> usize {
+        let policy = keyspace.options.conflict;
+        let is_conflict_free = matches!(policy, ConflictPolicy::Counter | ConflictPolicy::Set);
+        if is_conflict_free || state.live().len() <= 1 {
+            return 0;
+        }
+        let reading = quorate_types::causal::evaluate(policy, state, self.node.expiry_clock());
+        reading.map_or(0, |reading| reading.siblings().saturating_sub(1))
+    }
+
+    /// The resulting value of a typed key, as far as its coordinator knows.
+    pub(crate) fn resulting_typed_value(
+        &self,
+        keyspace: &KeyspaceView,
+        state: &KeyState,
+    ) -> Result<Option<v1::TypedValue>, GatewayError> {
+        let policy = keyspace.options.conflict;
+        let reading = quorate_types::causal::evaluate(policy, state, self.node.expiry_clock());
+        let typed = typed::value(&reading.map_err(EventualError::from)?);
+        // The write has succeeded, and a key that exceeds a message must not make it look failed.
+        Ok(typed.filter(|typed| typed.encoded_len() <= RESPONSE_MAX_BYTES))
     }
 }

@@ -1,0 +1,96 @@
+//! Aggregate: one page of groups, computed at a scan's levels.
+
+use prost::Message;
+use quorate_cluster::version::QUERIES_VERSION;
+use quorate_proto::internal::{KeySpan, KeySpans};
+use quorate_proto::v1;
+use quorate_types::{Revision, boxed_future};
+
+use crate::operations::Operations;
+use crate::query::aggregate::{Aggregation, fingerprint_of};
+use crate::query::forwarded_range;
+use crate::request::context::Context;
+use crate::request::errors::GatewayError;
+use crate::request::key::keyspace;
+use crate::request::ladder::run_ladder;
+use crate::request::opaque::Kind;
+use crate::request::page_token::PageToken;
+use crate::request::response::OperationResponse;
+use crate::request::secret_marks::has_secrets_between;
+use crate::scan::bounds_of;
+use crate::strong::range_page::Scan;
+
+impl Operations {
+    /// Returns one page of the aggregate over a prefix or an interval.
+    ///
+    /// # Errors
+    ///
+    /// As [`Operations::scan`].
+    #[boxed_future]
+    pub(crate) async fn aggregate(
+        &self,
+        request: v1::AggregateRequest,
+        context: Context,
+    ) -> Result<v1::AggregateResponse, GatewayError> {
+        let catalog = self.node.catalog();
+        let keyspace = keyspace(&catalog, &request.keyspace)?;
+        if catalog.cluster_version() < QUERIES_VERSION && context.forwarded.is_none() {
+            return Err(GatewayError::NotImplemented {
+                what: "aggregation".to_owned(),
+                alternative: "run `quorate upgrade finish` to enable it",
+            });
+        }
+        let aggregation = &Aggregation::from_request(&request)?;
+        let bounds = &bounds_of([&request.prefix, &request.start, &request.end], keyspace)?;
+        if aggregation.reads_values()
+            && has_secrets_between(&keyspace.options, &bounds.start, &bounds.end)
+        {
+            let problem =
+                "covers secrets, whose values replicas cannot read; exclude them, or use a scan";
+            return Err(GatewayError::field("prefix", problem));
+        }
+        let fingerprint = fingerprint_of(&request, keyspace);
+        let (spans, earlier) =
+            self.queries
+                .remaining_spans(keyspace, &request.page_token, fingerprint)?;
+        let revisions = (Revision(request.at_revision), earlier.at);
+        let (plan, session, at) =
+            self.scanner
+                .plan_paged_read(keyspace, &request.consistency, revisions)?;
+        let (session, spans) = (&session, &spans);
+        let plan = &plan;
+        let mut page = run_ladder(plan, &context, |rung, context| async move {
+            let scan = Scan {
+                keyspace,
+                keys_only: !aggregation.reads_values(),
+                level: earlier.level(plan, rung.level),
+                session,
+                context,
+            };
+            if let Some(range) = forwarded_range(&scan)? {
+                return self
+                    .queries
+                    .aggregate_piece(&scan, aggregation, (range, bounds.clone()), at)
+                    .await;
+            }
+            let (mut page, left) = self
+                .queries
+                .aggregate_page(&scan, aggregation, (bounds, spans), at)
+                .await?;
+            let spans: Vec<KeySpan> = left.into_iter().map(KeySpan::from).collect();
+            if !spans.is_empty() {
+                let token = PageToken {
+                    fingerprint,
+                    at: Revision(page.at_revision),
+                    bucket: earlier.next_rung(plan, rung.level),
+                    key: KeySpans { spans }.encode_to_vec().into(),
+                };
+                page.next_page_token = token.encode(Kind::Aggregate, self.cluster);
+            }
+            Ok(page)
+        })
+        .await?;
+        earlier.correct_receipt(page.receipt(), plan, Revision(request.at_revision));
+        Ok(page)
+    }
+}

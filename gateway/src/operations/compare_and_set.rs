@@ -1,0 +1,71 @@
+//! Compare-and-set: a conditional write, which only the log can serve.
+
+use bytes::Bytes;
+use quorate_proto::v1;
+use quorate_types::boxed_future;
+
+use crate::operations::Operations;
+use crate::request::context::Context;
+use crate::request::errors::GatewayError;
+use crate::request::key::keyspace;
+use crate::request::validate;
+use crate::strong::write::check_put_allowed;
+
+impl Operations {
+    /// Writes one key if its current state is the expected one.
+    ///
+    /// # Errors
+    ///
+    /// See [`GatewayError`]. A failed condition is not an error here.
+    #[boxed_future]
+    pub(crate) async fn compare_and_set(
+        &self,
+        request: v1::CompareAndSetRequest,
+        context: Context,
+    ) -> Result<v1::CompareAndSetResponse, GatewayError> {
+        let catalog = self.node.catalog();
+        let keyspace = keyspace(&catalog, &request.keyspace)?;
+        let relaxed = context
+            .is_rewrite
+            .then(|| validate::for_rewrite(&keyspace.options));
+        let options = relaxed.as_ref().unwrap_or(&keyspace.options);
+        let (value, siblings) = if context.is_rewrite {
+            rewritten_values(&request.value)?
+        } else {
+            (request.value.clone(), Vec::new())
+        };
+        validate::key("key", &request.key, options)?;
+        validate::value("value", &value, options)?;
+        check_put_allowed(&request.key, options)?;
+        self.schemas
+            .check(options, context.deadline, |checker| {
+                checker.value("value", &request.key, &request.value)
+            })
+            .await?;
+        validate::expect("expect", request.expect.as_ref())?;
+        let ttl = validate::put_ttl(
+            "ttl_ms",
+            request.ttl_ms,
+            &request.key,
+            request.lease,
+            options,
+        )?;
+        let fence = request.consistency.as_ref();
+        self.causality
+            .fence(keyspace, &request.key, fence, &context)
+            .await?;
+        self.strong
+            .compare_and_set(keyspace, ttl, &request, value, siblings, context)
+            .await
+    }
+}
+
+/// Decodes the value of a [rewrite](Context::is_rewrite) into either a single value or siblings.
+fn rewritten_values(row: &Bytes) -> Result<(Bytes, Vec<v1::SavedValue>), GatewayError> {
+    let row: v1::SavedRow = prost::Message::decode(row.clone()).unwrap_or_default();
+    match row.values.len() {
+        0 => Err(GatewayError::internal("invalid values in a rewrite")),
+        1 => Ok((row.values[0].payload.clone(), Vec::new())),
+        _ => Ok((Bytes::new(), row.values)),
+    }
+}
