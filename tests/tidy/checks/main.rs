@@ -8,6 +8,7 @@ mod declared_tests;
 mod dependencies;
 mod doc_references;
 mod ignore_reasons;
+mod impl_blocks;
 mod layers;
 mod licences;
 mod mutants;
