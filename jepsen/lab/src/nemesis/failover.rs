@@ -71,10 +71,12 @@ impl NemesisContext {
         }
     }
 
-    /// Prolongs a run, by at most the failover timeout, until each leader nemesis has caused a failover.
+    /// Prolongs a run, by at most the failover timeout, until each leader nemesis has caused a failover, and the
+    /// store has had as long again to serve. Otherwise a slow failover leaves too few successful calls for a verdict.
     pub(crate) async fn wait_for_failovers(&self) {
         let Plan { options, .. } = &self.plan;
         let is_pending = || {
+            let now = self.recorder.elapsed();
             let faults = self.faults.lock().expect("lock is not poisoned");
             options.nemeses.iter().enumerate().any(|(number, nemesis)| {
                 self.plan.needs_failover(*nemesis)
@@ -82,9 +84,12 @@ impl NemesisContext {
                         .replay
                         .as_ref()
                         .is_none_or(|replay| replay.faults.iter().any(|it| it.nemesis == number))
-                    && !faults
-                        .iter()
-                        .any(|it| it.nemesis == *nemesis && it.failover.is_some())
+                    && !faults.iter().any(|it| {
+                        it.nemesis == *nemesis
+                            && it
+                                .failover
+                                .is_some_and(|failover| it.end + failover.after <= now)
+                    })
             })
         };
         let begin = Instant::now();
