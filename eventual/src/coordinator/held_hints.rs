@@ -1,34 +1,43 @@
 //! The hints that are not delivered yet, because they are the deltas of ladders that wait for the log.
+//! Reads and other writes do not see them either: only the log orders them.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use quorate_types::causal::Dot;
+use quorate_types::stable_hash;
 use tracing_mutex::parkinglot::Mutex;
 
-/// The dots of the hints that must not be delivered yet, each with the number of its holds.
+/// The number of holds of each hint, by its dot and the hash of its key. Other ranges use the same dots.
 #[derive(Default)]
-pub(crate) struct HeldHints(Mutex<BTreeMap<Dot, usize>>);
+pub(crate) struct HeldHints(Mutex<BTreeMap<(Dot, u64), usize>>);
 
 impl HeldHints {
     /// Starts a hold without dots.
-    pub(crate) fn hold(&self) -> Hold<'_> {
+    pub(crate) fn hold(&self, key: &[u8]) -> Hold<'_> {
         Hold {
             held: self,
+            key: stable_hash(key),
             dots: Vec::new(),
         }
     }
 
-    /// Removes the dots that are held. Call it after reading them from the replica.
+    /// Removes the dots that are held for any key. Call it after reading them from the replica.
     pub(crate) fn retain_released(&self, dots: &mut Vec<Dot>) {
         let held = self.0.lock();
-        dots.retain(|dot| !held.contains_key(dot));
+        dots.retain(|dot| held.range((*dot, 0)..=(*dot, u64::MAX)).next().is_none());
+    }
+
+    /// Whether this hint of `key` may be seen.
+    pub(crate) fn is_released(&self, key: &[u8], dot: Dot) -> bool {
+        !self.0.lock().contains_key(&(dot, stable_hash(key)))
     }
 }
 
 /// Keeps the hints of one write from being delivered, until it is dropped.
 pub(crate) struct Hold<'a> {
     held: &'a HeldHints,
+    key: u64,
     dots: Vec<Dot>,
 }
 
@@ -42,7 +51,7 @@ impl Hold<'_> {
     pub(crate) fn add(&mut self, dots: impl Iterator<Item = Dot>) {
         let mut held = self.held.0.lock();
         for dot in dots {
-            *held.entry(dot).or_default() += 1;
+            *held.entry((dot, self.key)).or_default() += 1;
             self.dots.push(dot);
         }
     }
@@ -52,7 +61,7 @@ impl Drop for Hold<'_> {
     fn drop(&mut self) {
         let mut held = self.held.0.lock();
         for dot in &self.dots {
-            if let Entry::Occupied(mut holds) = held.entry(*dot) {
+            if let Entry::Occupied(mut holds) = held.entry((*dot, self.key)) {
                 *holds.get_mut() -= 1;
                 if *holds.get() == 0 {
                     holds.remove();

@@ -209,7 +209,14 @@ impl LocalWriter<'_> {
         let mut written = if is_in_view {
             replica.write(&request.key, plan_deltas, stamp)?
         } else {
-            replica.write_hints(&request.key, self.required_copies, plan_deltas, stamp)?
+            let is_visible = |dot| inner.held_hints.is_released(&request.key, dot);
+            replica.write_hints(
+                &request.key,
+                self.required_copies,
+                is_visible,
+                plan_deltas,
+                stamp,
+            )?
         };
         inner
             .options
@@ -264,7 +271,9 @@ impl LocalWriter<'_> {
             (replica.submit_step(&step)?, replica.key_state(key)?)
         } else {
             let synced = replica.store_hints(key, &record.deltas, self.required_copies)?;
-            (synced, replica.fetch_hinted(key)?.unwrap_or_default())
+            let mut state = self.inner.read_hints(replica, key)?.unwrap_or_default();
+            state.join_deltas(&deltas);
+            (synced, state)
         };
         state.join(self.known);
         // The client has not seen the values that have replaced its own, so its context must not cover them.

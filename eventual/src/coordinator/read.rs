@@ -186,8 +186,12 @@ impl EventualNode {
 
 impl Inner {
     /// A key's state on this stand-in. A ladder's write stays invisible while the log decides it.
-    fn read_hints(&self, replica: &Replica, key: &[u8]) -> Result<Option<KeyState>, EventualError> {
-        replica.fetch_selected_hints(key, |dots| self.held_hints.retain_released(dots))
+    pub(super) fn read_hints(
+        &self,
+        replica: &Replica,
+        key: &[u8],
+    ) -> Result<Option<KeyState>, EventualError> {
+        replica.fetch_hinted(key, |dot| self.held_hints.is_released(key, dot))
     }
 
     /// Reads a key on a peer.

@@ -35,7 +35,7 @@ impl LocalWriter<'_> {
             strong.fail_rest(request, reason);
             return self.store(None);
         }
-        let mut hold = self.inner.held_hints.hold();
+        let mut hold = self.inner.held_hints.hold(&request.key);
         let (mut held, held_durability) = match self.store(Some(&mut hold)) {
             // An eventual increment folds the amounts that failed attempts have left.
             Err(EventualError::Write(WriteError::Parts { .. })) => {

@@ -79,19 +79,20 @@ impl Replica {
         })
     }
 
-    /// Like `write`, on a stand-in: plans from the key's hints, and stores the write as hints that `required_copies`
-    /// primaries must receive.
+    /// Like `write`, on a stand-in: plans from the key's visible hints, and stores the write as hints that
+    /// `required_copies` primaries must receive.
     pub(crate) fn write_hints(
         &self,
         key: &Bytes,
         required_copies: u8,
+        is_visible: impl Fn(Dot) -> bool,
         plan_deltas: impl FnOnce(&KeyState, Actor, u64) -> Result<Vec<PlannedDelta>, EventualError>,
         stamp: WriteMetadata,
     ) -> Result<LocalWrite, EventualError> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         self.check_not_ended(state)?;
-        let mut hinted_state = self.join_hints(state, key)?.unwrap_or_default();
+        let mut hinted_state = self.join_hints(state, key, is_visible)?.unwrap_or_default();
         let (deltas, folds) = self.assign_dots(
             state,
             |last| plan_deltas(&hinted_state, self.actor, last),

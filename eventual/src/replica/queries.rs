@@ -87,34 +87,28 @@ impl Replica {
         self.view(&state, key)
     }
 
-    /// The join of this stand-in's hints for a key; `None` if it has none.
-    pub(crate) fn fetch_hinted(&self, key: &[u8]) -> Result<Option<KeyState>, EventualError> {
-        self.join_hints(&self.state.lock(), key)
-    }
-
-    /// Like [`Replica::fetch_hinted`], for only the hints whose dots `select` leaves in its list.
-    pub(crate) fn fetch_selected_hints(
+    /// The join of this stand-in's visible hints for a key; `None` if it has none.
+    pub(crate) fn fetch_hinted(
         &self,
         key: &[u8],
-        select: impl FnOnce(&mut Vec<Dot>),
+        is_visible: impl Fn(Dot) -> bool,
     ) -> Result<Option<KeyState>, EventualError> {
-        let state = self.state.lock();
-        let mut dots = state.hints.by_key(key);
-        select(&mut dots);
-        self.join_hints_of(dots)
+        self.join_hints(&self.state.lock(), key, is_visible)
     }
 
     pub(super) fn join_hints(
         &self,
         state: &State,
         key: &[u8],
+        is_visible: impl Fn(Dot) -> bool,
     ) -> Result<Option<KeyState>, EventualError> {
-        self.join_hints_of(state.hints.by_key(key))
-    }
-
-    fn join_hints_of(&self, dots: Vec<Dot>) -> Result<Option<KeyState>, EventualError> {
         let mut deltas = Vec::new();
-        for dot in dots {
+        for dot in state
+            .hints
+            .by_key(key)
+            .into_iter()
+            .filter(|dot| is_visible(*dot))
+        {
             let delta = self.hint(dot)?.map(|hint| Delta::decode(&hint.delta));
             deltas.extend(delta.transpose()?);
         }

@@ -205,3 +205,35 @@ fn a_stand_in_does_not_show_a_write_that_the_log_is_deciding() {
         assert!(written.is_linearizable(), "{written:?}");
     });
 }
+
+#[test]
+fn a_stand_in_does_not_replace_a_write_that_the_log_is_deciding() {
+    with_cluster(20, |world| async move {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        let (node, leader) = (keyspace.stand_in, keyspace.leader);
+        world
+            .network
+            .set_link_latency(node_id(node), node_id(leader), Duration::from_millis(300));
+        let ladder = "linearizable@2500 > eventual:one";
+        let first = keyspace.write(node, "k", put("first"), ladder);
+        let second = async {
+            sleep(Duration::from_millis(100)).await;
+            keyspace
+                .write(node, "k", put("second"), "linearizable@1 > eventual:one")
+                .await
+        };
+        let (first, second) = tokio::join!(first, second);
+        assert!(
+            first.is_linearizable() && !second.is_linearizable(),
+            "{first:?} {second:?}"
+        );
+        let request = v1::GetRequest {
+            at_revision: first.receipt.revision,
+            ..keyspace.get_request("k", LINEARIZABLE)
+        };
+        assert_eq!(
+            world.get(leader, request).await.entry.unwrap().value,
+            "first"
+        );
+    });
+}
