@@ -177,16 +177,15 @@ async fn a_field_takes_effect_or_is_reported() {
 async fn slow_requests_are_logged_with_their_trace_at_a_limited_rate() {
     let mut cluster = Cluster::start_with(3, &["--slow-request-threshold=200ms".to_owned()]).await;
     // A restart resets the rate limit.
-    for id in cluster.ids() {
-        cluster.node(id).kill();
-    }
+    cluster.node(1).kill();
     let path = cluster.dir().join("slow.log");
     cluster.node(1).log_to(&path);
     cluster.node(1).start();
-    wait_until("node 1", READY_TIMEOUT, async || {
-        cluster.run(&["keyspace", "list"]).await.code == 0
-    })
-    .await;
+    // Node 1 must catch up before it can serve stale reads alone.
+    cluster.ready().await;
+    for id in [2, 3] {
+        cluster.node(id).kill();
+    }
     let trace = |id: u32| format!("00-{id:032}-00f067aa0ba902b7-01");
     let lines = |text: &str| {
         let log = std::fs::read_to_string(&path).unwrap();
