@@ -78,7 +78,9 @@ class Nodes(Cluster):
                 )
             self._processes.append(process)
         eventually(lambda: self.run("config secret keys", check=False).stderr, "")
-        self.run(f"keyspace create {KEYSPACE} --mode strong")
+        # The client does not repeat this request after a lost response, and the whole fleet reconnects now.
+        create = f"keyspace create {KEYSPACE} --mode strong"
+        eventually(lambda: "already exists" in self.run(create, check=False).stderr, True)
 
     def stop(self):
         while self._processes:
