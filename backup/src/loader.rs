@@ -76,11 +76,19 @@ async fn begin(
         dry_run,
         newest_revision,
     };
-    match with_retries(&format!("create keyspace {name}"), || {
-        admin.begin_restore(request.clone())
-    })
-    .await
+    let action = format!("create keyspace {name}");
+    let mut result = with_retries(&action, || admin.begin_restore(request.clone())).await;
+    // An attempt whose response was lost can replace the keyspace while its retry still examines the old one.
+    if let Err(error) = &result
+        && !dry_run
+        && matches!(
+            error.reason(),
+            Some(Reason::KeyspaceNotFound | Reason::KeyspaceExists)
+        )
     {
+        result = with_retries(&action, || admin.begin_restore(request.clone())).await;
+    }
+    match result {
         Err(error) if error.reason() == Some(Reason::KeyspaceExists) => {
             Err(BackupError::Exists { name })
         }
