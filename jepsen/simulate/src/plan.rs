@@ -28,6 +28,8 @@ const REGIONS: (u64, u64) = (1, 4);
 const FAULTS_WITH_LASTING_MAX: usize = 8;
 /// Limits all clients together to 200 calls per second. Calls dominate the CPU time of a seed.
 const PAUSE_PER_CLIENT_MS: u64 = 10;
+/// The largest value that a keyspace can allow.
+const HUGE_VALUE_BYTES: u64 = 8 << 20;
 /// Default clock error bound for read leases.
 const LEASE_BOUND_MS: u64 = 200;
 /// Maximum number of workloads in a run. With more, each has too few clients to cause contention.
@@ -231,7 +233,7 @@ impl Plan {
         let clients = between(&mut rng, bounds(CLIENTS)) as usize;
         let pause_ms: u64 = one_of(&mut rng, &[20, 60, 150, 400]);
         let pause_max = Duration::from_millis(pause_ms.max(PAUSE_PER_CLIENT_MS * clients as u64));
-        let workloads = if checks_levels {
+        let mut workloads: Vec<Workload> = if checks_levels {
             Vec::new()
         } else if options.workloads.is_empty() {
             // A workload without a client proves nothing.
@@ -254,6 +256,13 @@ impl Plan {
             clock_error_ms: bound_ms,
             ..with_features(seed, options.family, settings)
         };
+        // No cache holds such a row, so other workloads would read it with every lookup of an adjacent key.
+        if settings.value_max_bytes == HUGE_VALUE_BYTES
+            && options.workloads.is_empty()
+            && workloads.contains(&Workload::LargeValues)
+        {
+            workloads = vec![Workload::LargeValues];
+        }
         let changes = options.settings.iter();
         let settings = changes.fold(settings, |settings, (setting, value)| {
             settings.with(setting, *value)
@@ -391,7 +400,7 @@ fn with_features(seed: u64, family: Family, settings: Settings) -> Settings {
         split_bytes: one_of(&mut rng, &[1_000, 4_000]) * u64::from(splits),
         // Values that exceed the real message limit together are rare, because they take seconds of CPU time.
         value_max_bytes: if rng.percent(1) {
-            8 << 20
+            HUGE_VALUE_BYTES
         } else {
             one_of(&mut rng, &[100, 4 << 10, 70 << 10, 384 << 10])
         },
