@@ -333,6 +333,16 @@ async fn a_long_reader_on_a_full_disk_delays_flushes_and_fails_nothing() {
     store.check(200);
 }
 
+#[test]
+fn the_ballast_survives_a_power_failure() {
+    for seed in 0..10 {
+        let (disk, dir) = (finite_disk(), Path::new(DIR));
+        disk.create_dir_all(dir).unwrap();
+        drop(ReservedDisk::wrap(Arc::new(disk.clone()), dir, &[], None));
+        assert_eq!(disk.power_cut(seed).used_bytes(), MIB, "seed {seed}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_flush_waits_for_space() {
     let disk = finite_disk();

@@ -52,6 +52,9 @@ impl Ballast {
         if target > bytes {
             file.allocate(bytes..target)?;
             self.bytes.store(target, Ordering::Relaxed);
+            // The node may need it to start after a power failure.
+            file.sync_data()?;
+            disk.sync_dir(&self.dir)?;
         }
         Ok(())
     }
