@@ -231,7 +231,7 @@ impl EventualNode {
         // The steps that involve other nodes are boxed, to keep the future of a write of one copy small.
         let mut collected = CollectedState::default();
         let is_changing_role = placement.change.is_pending && !(is_primary && replica.is_filled());
-        if request.must_collect(&rungs, is_changing_role) {
+        if request.must_collect(&placement, &rungs, is_changing_role) {
             collected = Box::pin(self.collect_state(request, &placement, &mut rungs)).await?;
             known.join(&collected.state);
             // A replica may have moved meanwhile.

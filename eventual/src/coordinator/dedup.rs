@@ -32,6 +32,8 @@ pub(crate) struct AppliedRecord {
     pub(crate) is_ladder: bool,
     /// Why the deltas may not replace all earlier writes.
     pub(crate) fallback: Option<Fallback>,
+    /// The most copies that a rung required when it was planned. It has read no more primaries than that.
+    pub(crate) required_copies: u8,
 }
 
 impl AppliedRecord {
@@ -182,6 +184,7 @@ mod tests {
             removal: None,
             is_ladder: false,
             fallback: None,
+            required_copies: 1,
         };
         for sequence in 0..=capacity {
             assert!(table.is_in_window(Timestamp(sequence)));

@@ -2,14 +2,15 @@
 //!
 //! A fold must be on the coordinator's disk before it is replicated, so it is deferred while that disk is slow.
 //! The amount of a ladder is not folded until the log knows its dot: the log may have added it to its own sum,
-//! and the fold would count it again.
+//! and the fold would count it again. After that, only a view that includes the log shows whether it is still live.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use quorate_types::causal::{Actor, Dots, KeyState};
+use quorate_types::RangeId;
+use quorate_types::causal::{Actor, Dots, KeyState, Part};
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::node::Inner;
@@ -23,6 +24,8 @@ pub(crate) struct Folds {
     is_disk_slow: AtomicBool,
     /// By key, the amounts of ladders that the local replica of the log does not know yet.
     undecided: Mutex<BTreeMap<Bytes, Dots>>,
+    /// By range, the highest counter of the amounts that have left `undecided`.
+    decided: Mutex<BTreeMap<RangeId, u64>>,
 }
 
 impl Folds {
@@ -53,12 +56,36 @@ impl Folds {
         view: Cow<'a, KeyState>,
     ) -> Cow<'a, KeyState> {
         let undecided = self.undecided.lock();
-        let Some(hidden) = undecided.get(key) else {
+        match undecided.get(key) {
+            Some(hidden) => hide(&view, hidden),
+            None => view,
+        }
+    }
+
+    /// For a view without the log, such as the hints of a former primary: removes the amounts of `actor` that the log
+    /// may have added to its sum.
+    pub(super) fn without_decided<'a>(
+        &self,
+        range: RangeId,
+        ancestors: &[RangeId],
+        actor: Actor,
+        view: Cow<'a, KeyState>,
+    ) -> Cow<'a, KeyState> {
+        let decided = self.decided.lock();
+        let lineage = ancestors.iter().chain([&range]);
+        let Some(&last) = lineage.filter_map(|range| decided.get(range)).max() else {
             return view;
         };
-        let live = view.live().filter(|(dot, _)| !hidden.contains(*dot));
-        Cow::Owned(KeyState::new(live.cloned(), view.context().without(hidden)))
+        let amounts = view.live().filter(|(dot, value)| {
+            dot.actor == actor && dot.counter <= last && Part::is_amount(&value.payload)
+        });
+        hide(&view, &amounts.map(|(dot, _)| *dot).collect())
     }
+}
+
+fn hide<'a>(view: &KeyState, hidden: &Dots) -> Cow<'a, KeyState> {
+    let live = view.live().filter(|(dot, _)| !hidden.contains(*dot));
+    Cow::Owned(KeyState::new(live.cloned(), view.context().without(hidden)))
 }
 
 impl Inner {
@@ -79,10 +106,13 @@ impl Inner {
             // Under the replica's lock, so that no write is being planned from an older committed state.
             replica.with_hints(|_| {
                 let mut undecided = self.folds.undecided.lock();
-                let left = undecided
-                    .remove(&key)
-                    .unwrap_or_default()
-                    .without(committed.context());
+                let amounts = undecided.remove(&key).unwrap_or_default();
+                let left = amounts.without(committed.context());
+                for (_, counters) in amounts.without(&left).actors() {
+                    let mut decided = self.folds.decided.lock();
+                    let last = decided.entry(range).or_default();
+                    *last = counters.top().max(*last);
+                }
                 if !left.is_empty() {
                     undecided.insert(key, left);
                 }

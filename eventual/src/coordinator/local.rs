@@ -151,6 +151,7 @@ impl LocalWriter<'_> {
         let own_view = (self.is_primary && is_ladder)
             .then(|| replica.key_state(&request.key))
             .transpose()?;
+        let sees_log = !has_amounts || self.is_primary && replica.is_filled();
         let now = request.timestamp;
         // Only increments and deletes depend on which values have expired.
         let lead = if has_amounts || request.update == Update::Delete {
@@ -166,6 +167,14 @@ impl LocalWriter<'_> {
             }
             if has_amounts {
                 view = inner.folds.without_undecided(&request.key, view);
+                if !sees_log {
+                    view = inner.folds.without_decided(
+                        request.range,
+                        &placement.ancestors,
+                        actor,
+                        view,
+                    );
+                }
             }
             let later = self.later_values(&view, &committed);
             if !later.is_empty() && fallback != Some(Fallback::Primaries) {
@@ -237,6 +246,7 @@ impl LocalWriter<'_> {
                 removal,
                 is_ladder,
                 fallback,
+                required_copies: self.required_copies,
             },
             dots: written.dots,
             state: written.state,
@@ -255,9 +265,16 @@ impl LocalWriter<'_> {
     }
 
     /// Stores deltas that already have dots. Changes nothing if they are present.
-    pub(crate) fn store_again(&self, record: AppliedRecord, hold: Option<&mut Hold<'_>>) -> Stored {
+    pub(crate) fn store_again(
+        &self,
+        mut record: AppliedRecord,
+        hold: Option<&mut Hold<'_>>,
+    ) -> Stored {
         let (replica, key) = (self.replica, &self.request.key);
         let deltas = decode_all(&record.deltas)?;
+        if self.request.is_from_client() && self.required_copies > record.required_copies {
+            record.fallback = Some(Fallback::Primaries);
+        }
         let hold = hold.filter(|_| record.is_ladder);
         let is_in_view = self.is_primary && hold.is_none();
         if let Some(hold) = hold {
@@ -419,6 +436,7 @@ fn record_of(store: Store) -> Result<AppliedRecord, EventualError> {
         removal: store.has_deleted_key.then_some(Removal::All),
         is_ladder: store.is_ladder,
         fallback: Fallback::from_name(&store.fallback),
+        required_copies: u8::try_from(store.holders_wanted).unwrap_or(u8::MAX),
     })
 }
 

@@ -199,6 +199,13 @@ pub(super) fn recount(
     Ok(rungs.iter().map(|rung| rung.required).max().unwrap_or(1))
 }
 
+impl FeasibleRung {
+    /// Whether the coordinator's own view is not enough. Even the only primary may have to wait for a transaction.
+    fn reads_first(&self, placement: &RangePlacement) -> bool {
+        self.required > 1 || placement.overlaps_log(self.copies)
+    }
+}
+
 impl WriteRequest {
     /// Whether it is a client's write, and not a copy that a link makes.
     pub(super) fn is_from_client(&self) -> bool {
@@ -208,15 +215,19 @@ impl WriteRequest {
     /// Whether the write must read its key before it is planned. Even with a context, an update can replace only
     /// the parts that its coordinator knows. A coordinator that is becoming a primary, or has just ceased to be one,
     /// may lack a write at `all`.
-    pub(super) fn must_collect(&self, rungs: &[FeasibleRung], is_changing_role: bool) -> bool {
+    pub(super) fn must_collect(
+        &self,
+        placement: &RangePlacement,
+        rungs: &[FeasibleRung],
+        is_changing_role: bool,
+    ) -> bool {
         let is_whole_key = matches!(self.update, Update::Put(_) | Update::Delete);
         let is_ladder = !self.strong.is_empty();
         self.is_from_client()
             && (self.seen.is_none() || !is_whole_key)
             && (is_ladder
-                || rungs
-                    .iter()
-                    .any(|rung| rung.required > 1 || is_changing_role && !rung.copies.is_local()))
+                || is_changing_role
+                || rungs.iter().any(|rung| rung.reads_first(placement)))
     }
 }
 
@@ -269,10 +280,11 @@ impl EventualNode {
         let largest = rungs
             .iter()
             .rev()
-            .filter(|rung| rung.required > 1)
+            .filter(|rung| rung.reads_first(placement))
             .max_by_key(|rung| rung.required);
-        let (copies, required) =
-            largest.map_or((Copies::One, 1), |rung| (rung.copies, rung.required));
+        let is_local = request.strong.is_empty() && rungs.iter().all(|rung| rung.copies.is_local());
+        let one = if is_local { Copies::Local } else { Copies::One };
+        let (copies, required) = largest.map_or((one, 1), |rung| (rung.copies, rung.required));
         let timeout = match request.strong.first() {
             Some(first) => first.saturating_duration_since(now) / 2,
             None => inner.step_timeout(placement, request.first_deadline()),

@@ -35,22 +35,60 @@ fn a_read_at_all_waits_for_the_new_primary() {
 
 #[test]
 fn a_write_at_one_at_the_new_primary_replaces_a_write_at_all() {
-    with_cluster(42, |world| async move {
-        let keyspace = Keyspace::create(&world, "eventual", "siblings").await;
-        let [leaving, writer] = keyspace.followers;
+    for at in ["eventual:one", "eventual:local"] {
+        with_cluster(42, |world| async move {
+            let keyspace = Keyspace::create(&world, "eventual", "siblings").await;
+            let [leaving, writer] = keyspace.followers;
+            let (range, _, free) = holders(&world, &keyspace.name);
+            let writes = async {
+                for _ in 0..30 {
+                    keyspace
+                        .write(writer, "k", put("old"), "eventual:all")
+                        .await;
+                    sleep(Duration::from_millis(100)).await;
+                    keyspace.write(keyspace.stand_in, "k", put("new"), at).await;
+                    assert_eq!(keyspace.read(writer, "k", "eventual:all").await, ["new"]);
+                }
+            };
+            futures::join!(move_replica(&world, range, node_id(leaving), free), writes);
+        });
+    }
+}
+
+#[test]
+fn a_former_primary_does_not_count_a_ladder_again() {
+    with_cluster(43, |world| async move {
+        let keyspace = Keyspace::create(&world, "mixed", "counter").await;
+        let [leaving, down] = keyspace.followers;
         let (range, _, free) = holders(&world, &keyspace.name);
-        let writes = async {
-            for _ in 0..30 {
-                keyspace
-                    .write(writer, "k", put("old"), "eventual:all")
-                    .await;
-                sleep(Duration::from_millis(100)).await;
-                keyspace
-                    .write(keyspace.stand_in, "k", put("new"), "eventual:one")
-                    .await;
-                assert_eq!(keyspace.read(writer, "k", "eventual:all").await, ["new"]);
-            }
-        };
-        futures::join!(move_replica(&world, range, node_id(leaving), free), writes);
+        // The coordinator keeps the ladder's amount as a hint for the node that is down.
+        world.isolate(down);
+        sleep(SETTLE).await;
+        assert!(
+            keyspace
+                .write(leaving, "k", Update::Increment(1), LADDER)
+                .await
+                .is_linearizable()
+        );
+        sleep(SETTLE).await;
+        let has_left = eventually("the replica has moved", || {
+            !world.nodes[leaving]
+                .catalog()
+                .replicas(range)
+                .contains(&node_id(leaving))
+        });
+        select(
+            Box::pin(has_left),
+            Box::pin(move_replica(&world, range, node_id(leaving), free)),
+        )
+        .await;
+        world.isolate(leaving);
+        sleep(SETTLE).await;
+        keyspace
+            .write(leaving, "k", Update::Increment(10), "eventual:one")
+            .await;
+        world.network.heal();
+        sleep(SETTLE).await;
+        assert_eq!(keyspace.settled("k").await, ["11"]);
     });
 }

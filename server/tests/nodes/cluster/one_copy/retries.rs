@@ -136,3 +136,25 @@ fn a_retry_is_newer_than_the_write_before_its_first_attempt() {
         assert_eq!(keyspace.settled("k").await, ["retried"]);
     });
 }
+
+#[test]
+fn a_retry_reports_that_its_first_attempt_read_no_quorum() {
+    with_cluster(26, |world| async move {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        let (node, ladder) = (keyspace.followers[0], "eventual:quorum@500 > eventual:one");
+        world.isolate(node);
+        sleep(SETTLE).await;
+        let id = keyspace.new_id();
+        keyspace
+            .send(node, "k", put("v"), ladder, id)
+            .await
+            .unwrap();
+        assert_eq!(keyspace.settled("k").await, ["v"]);
+        let receipt = keyspace
+            .send(node, "k", put("v"), ladder, id)
+            .await
+            .unwrap()
+            .receipt;
+        assert_eq!((receipt.rung, receipt.fallback.as_str()), (0, "primaries"));
+    });
+}
