@@ -61,8 +61,11 @@ fn a_former_primary_does_not_count_a_ladder_again() {
         let keyspace = Keyspace::create(&world, "mixed", "counter").await;
         let [leaving, down] = keyspace.followers;
         let (range, _, free) = holders(&world, &keyspace.name);
-        // The coordinator keeps the ladder's amount as a hint for the node that is down.
-        world.isolate(down);
+        // Without a stand-in, the coordinator keeps the ladder's amount as a hint for the node that is down.
+        world.network.partition(
+            &[node_id(leaving), node_id(keyspace.leader)],
+            &[node_id(down), free],
+        );
         sleep(SETTLE).await;
         assert!(
             keyspace
@@ -70,6 +73,9 @@ fn a_former_primary_does_not_count_a_ladder_again() {
                 .await
                 .is_linearizable()
         );
+        sleep(SETTLE).await;
+        world.network.heal();
+        world.isolate(down);
         sleep(SETTLE).await;
         let has_left = eventually("the replica has moved", || {
             !world.nodes[leaving]

@@ -260,3 +260,47 @@ fn a_batch_applies_the_operations_of_one_key_in_order() {
         }
     });
 }
+
+#[test]
+fn the_only_primary_waits_for_a_committed_transaction() {
+    use v1::operation::{Operation, Put};
+    with_cluster(10, |world| async move {
+        let mut keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        keyspace.name = "single".to_owned();
+        let options = v1::KeyspaceOptions {
+            replication: 1,
+            partitioning: "hash(8)".to_owned(),
+            ..Default::default()
+        };
+        world.create(&keyspace.name, options).await;
+        sleep(SETTLE).await;
+        (0..4).for_each(|node| keyspace.delay_to(node, 20));
+        let keys = ["a", "b", "c", "d"];
+        for key in keys {
+            let puts = keys.map(|key| Put {
+                key: key.into(),
+                value: "txn".into(),
+                ..Default::default()
+            });
+            let then = puts
+                .map(|put| v1::Operation {
+                    operation: Some(Operation::Put(put)),
+                })
+                .into();
+            let txn = v1::TxnRequest {
+                keyspace: keyspace.name.clone(),
+                then,
+                ..Default::default()
+            };
+            let primary = |key| world.replicas(&keyspace.name, key).0[0];
+            world
+                .request(primary("a"), Request::Txn(txn))
+                .await
+                .unwrap();
+            keyspace
+                .write(primary(key), key, put("later"), "eventual:all")
+                .await;
+            assert_eq!(keyspace.settled(key).await, ["later"]);
+        }
+    });
+}
