@@ -84,12 +84,11 @@ impl CommittedState {
         if let Some(first) = ladder.as_ref().and_then(|ladder| ladder.deltas.first())
             && state.context().contains(first.dot)
         {
-            // The write was absorbed first, or a concurrent write has replaced it.
-            let is_linearizable = !policy.is_typed() && live.len() <= 1;
+            // The write was absorbed first, or a concurrent write has replaced it. This revision changes nothing.
             return Ok(LogWriteResult {
                 live,
                 revision: at,
-                is_linearizable,
+                is_linearizable: false,
             });
         }
         let now = Timestamp(at.0);

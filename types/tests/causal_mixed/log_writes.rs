@@ -92,7 +92,7 @@ impl Log {
             .state
             .write(at, &key, self.live.clone(), write)
             .expect("the write is within all limits");
-        assert!(result.is_linearizable || !is_first);
+        assert_eq!(result.is_linearizable, is_first);
         (self.live, self.revision) = (result.live, result.revision.0);
         is_first
     }
