@@ -216,12 +216,11 @@ impl RaftNode {
         if self.declines_data() {
             return Err(DiskFull { node });
         }
-        let catalog = self.catalog();
-        let replicas = catalog
-            .range(range)
-            .map_or(&[][..], |(_, range)| &range.replicas);
-        // Boxed: this is rare, and every write's future would be as large.
-        Box::pin(gate.admit(node, replicas, bytes, deadline)).await
+        let mut replicas = self.catalog().replicas(range).to_vec();
+// A stalled disk cannot free space. Like a node that is down, it must not stop writes that do not need it.
+replicas.retain(|peer| *peer == node || !self.is_disk_slow(*peer));
+// Boxed: this is rare, and every write's future would be as large.
+        Box::pin(gate.admit(node, &replicas, bytes, deadline)).await
     }
 
     /// Checks that a range's replicas have the space to split it. Only an `eventual` range is copied for that.
