@@ -20,6 +20,8 @@ use crate::world::{DEFAULT_KEYSPACE, SharedWorld, World};
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The part of that time in which nodes must catch up. Later, background tasks would wake idle ranges.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often that timeout starts while ranges keep splitting.
+const CATCH_UP_ROUNDS_MAX: u32 = 4;
 const RESTARTED_NODES: usize = 3;
 /// A restarted node of a healthy cluster must catch up within this time.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(4);
@@ -43,10 +45,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits for all of these conditions, and reports a violation for any that is not met in time.
 pub(crate) async fn await_recovery(world: &SharedWorld) {
-    let deadline = Instant::now() + RECOVERY_TIMEOUT;
+    let mut deadline = Instant::now() + RECOVERY_TIMEOUT;
     // Requests would wake idle ranges, so this comes first.
-    if let Err(problem) = await_caught_up(world, Instant::now() + CATCH_UP_TIMEOUT).await {
-        return world.report_violation(problem);
+    for round in 1.. {
+        let ranges = world.ranges().len();
+        match await_caught_up(world, Instant::now() + CATCH_UP_TIMEOUT).await {
+            Ok(()) => break,
+            // After each split, a lagging node passes its hints to the new ranges again.
+            Err(_) if round < CATCH_UP_ROUNDS_MAX && world.ranges().len() > ranges => {
+                deadline += CATCH_UP_TIMEOUT
+            }
+            Err(problem) => return world.report_violation(problem),
+        }
     }
     let idle = put_request(DEFAULT_KEYSPACE, PROBE_KEY, 0, Level::Linearizable);
     let probes = world

@@ -217,9 +217,9 @@ impl RaftNode {
             return Err(DiskFull { node });
         }
         let mut replicas = self.catalog().replicas(range).to_vec();
-// A stalled disk cannot free space. Like a node that is down, it must not stop writes that do not need it.
-replicas.retain(|peer| *peer == node || !self.is_disk_slow(*peer));
-// Boxed: this is rare, and every write's future would be as large.
+        // A stalled disk cannot free space. Like a node that is down, it must not stop writes that do not need it.
+        replicas.retain(|peer| *peer == node || !self.is_disk_slow(*peer));
+        // Boxed: this is rare, and every write's future would be as large.
         Box::pin(gate.admit(node, &replicas, bytes, deadline)).await
     }
 

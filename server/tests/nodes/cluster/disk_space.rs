@@ -218,15 +218,18 @@ fn a_quiet_node_returns_the_space_of_deleted_keys() {
 
 #[test]
 fn a_full_disk_that_has_stalled_does_not_stop_eventual_writes() {
-run_simulated(async {
-let world = start(64 * MIB, "eventual").await;
-world.isolate(1);
-world.disks[2].set_sync_latency(Duration::from_secs(60));
-write(&world, 0, "eventual:one").await.unwrap();
-let is_stalled = || world.nodes[0].is_disk_slow(NodeId(3));
-eventually("the disk has stalled", is_stalled).await;
-world.disks[2].leave_free(0);
-eventually("the disk is full", || world.nodes[0].is_disk_full(NodeId(3))).await;
-write(&world, 3, "eventual:one").await.unwrap();
-});
+    run_simulated(async {
+        let world = start(64 * MIB, "eventual").await;
+        world.isolate(1);
+        world.disks[2].set_sync_latency(Duration::from_secs(60));
+        write(&world, 0, "eventual:one").await.unwrap();
+        let is_stalled = || world.nodes[0].is_disk_slow(NodeId(3));
+        eventually("the disk has stalled", is_stalled).await;
+        world.disks[2].leave_free(0);
+        eventually("the disk is full", || {
+            world.nodes[0].is_disk_full(NodeId(3))
+        })
+        .await;
+        write(&world, 3, "eventual:one").await.unwrap();
+    });
 }
