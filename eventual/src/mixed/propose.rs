@@ -97,15 +97,16 @@ impl Inner {
         primaries.iter().filter(is_reachable).count() * 2 > primaries.len()
     }
 
-    /// The node to try next: the known leader on even turns, otherwise the primaries in rotation.
+    /// The node to try next: the known leader on even turns, otherwise the replicas in rotation.
     fn next_proposal_target(
         &self,
         range: RangeId,
         placement: &RangePlacement,
         attempt: usize,
     ) -> NodeId {
-        let primaries = &placement.holders.primaries;
-        let guessed = primaries.get(attempt % primaries.len().max(1)).copied();
+        // A replica that is leaving may still be the leader.
+        let replicas = placement.holders.primaries.iter().chain(&placement.leaving);
+        let guessed = replicas.cycle().nth(attempt).copied();
         let leader = self.committed_state.leader(range);
         // A leader that failed to commit may have been deposed without this node's knowledge.
         let leader = leader.filter(|_| attempt.is_multiple_of(2));
