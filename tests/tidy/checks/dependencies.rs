@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::repository::{lines_of, manifest, manifest_paths, relative, report, rust_files};
 
 /// The workspace crates that each crate may depend on, except in tests.
-const MAY_DEPEND_ON: [(&str, &[&str]); 23] = [
+const MAY_DEPEND_ON: [(&str, &[&str]); 24] = [
     ("quorate-types", &[]),
     ("quorate-allocator", &[]),
     ("quorate-platform", &[]),
     ("quorate-documents", &[]),
+    ("quorate-schema", &["quorate-types", "quorate-documents"]),
     ("quorate-proto", &["quorate-types"]),
     ("quorate-storage", &["quorate-platform", "quorate-types"]),
     ("quorate-tls", &["quorate-types"]),
@@ -35,6 +36,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 23] = [
         &[
             "quorate-types",
             "quorate-documents",
+            "quorate-schema",
             "quorate-proto",
             "quorate-storage",
             "quorate-cluster",
@@ -170,7 +172,12 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 23] = [
 ];
 
 /// Libraries that only some workspace crates may depend on, and why.
-const CONFINED: [(&str, &[&str], &str); 5] = [
+const CONFINED: [(&str, &[&str], &str); 6] = [
+    (
+        "jsonschema",
+        &["quorate-schema"],
+        "its generic code is compiled where it is used",
+    ),
     ("openraft", &["quorate-raft"], "consensus is behind `raft`"),
     (
         "openraft-rt-tokio",

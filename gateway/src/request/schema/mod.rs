@@ -1,37 +1,24 @@
 //! Validates values against the JSON Schemas of key prefixes. Schemas are keyspace options, so each gateway
 //! gets them from the catalog. Compiled schemas are cached.
 //!
-//! A value is parsed as JSON, or else treated as a string: `5432` is a number and `web` is a string. The
-//! value of a key that ends in `.yaml` or `.yml` must be a YAML document. Schemas that refer to others by URL
-//! are rejected: the gateway never fetches anything.
-//!
-//! The work of a check is bounded. `structure` and `compiled` limit a schema when it is compiled; `budget`
-//! limits the validation of a request's values, which `instance` and `pattern` charge to it. A check first
-//! runs on the caller's thread with a small budget. If that is not enough, it runs again on a thread of its
-//! own.
+//! The work of a check is bounded. It first runs on the caller's thread with a small budget. If that is not
+//! enough, it runs again on a thread of its own.
 
-mod budget;
-mod compiled;
-mod instance;
-mod pattern;
-mod structure;
 #[cfg(test)]
 mod tests;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use quorate_documents::{DocumentError, Form, Node, Readings, parse, text_of};
 use quorate_proto::v1;
+use quorate_schema::budget::{self, Exceeded, Mode};
+use quorate_schema::{Compiled, parse_value};
 use quorate_types::{Api, KeyspaceOptions, RESERVED_PREFIX, Reason};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use tracing_mutex::parkinglot::Mutex;
 
-use self::budget::{Exceeded, Mode};
-use self::compiled::{Compiled, shortened};
-use self::instance::{STEP_BYTES, memory_bytes};
 use crate::request::errors::GatewayError;
 use crate::request::secret_cipher::is_sealed;
 use crate::request::secret_marks::is_secret;
@@ -222,13 +209,10 @@ impl Checker<'_> {
             let checked = budget::attempt(|| {
                 let schema = self.compiled.entry(prefix);
                 let schema = schema.or_insert_with(|| self.schemas.compile(text));
-                let readings = parsed.get_or_insert_with(|| {
-                    budget::add_value(value.len());
-                    parse_value(key, value)
-                });
+                let readings = parsed.get_or_insert_with(|| parse_value(key, value));
                 match (schema, readings) {
                     (Ok(schema), Ok(readings)) => schema.violations(readings),
-                    (Ok(_), Err(problem)) => Some(shortened(problem.clone())),
+                    (Ok(_), Err(problem)) => Some(problem.clone()),
                     // Schemas are checked before they are stored, so another version must have accepted it.
                     (Err(problem), _) => Some(format!("the schema cannot be used: {problem}")),
                 }
@@ -270,27 +254,4 @@ impl Checker<'_> {
         }
         Ok(())
     }
-}
-
-/// Parses a value for validation, or returns why it is not a valid document.
-fn parse_value(key: &[u8], value: &[u8]) -> Result<Readings, String> {
-    let is_yaml = Form::of_name(key) == Some(Form::Yaml);
-    let form = if is_yaml { Form::Yaml } else { Form::Json };
-    if is_yaml && value.contains(&b'*') {
-        // Aliases can expand to megabytes.
-        budget::require_full();
-    }
-    let document = match text_of(value) {
-        Ok(text) => match parse(&text, form) {
-            Err(error) if is_yaml => return Err(format!("invalid YAML: {error}")),
-            Err(error @ DocumentError::Twice { .. }) => return Err(error.to_string()),
-            Err(_) => Node::text(text),
-            Ok(document) => document,
-        },
-        Err(error) if is_yaml => return Err(format!("invalid YAML: {error}")),
-        Err(_) => Node::text(String::from_utf8_lossy(value)),
-    };
-    let readings = Readings::of(&document);
-    budget::charge(memory_bytes(&readings.value) / STEP_BYTES);
-    Ok(readings)
 }

@@ -9,8 +9,8 @@ use jsonschema::error::ValidationErrorKind;
 use jsonschema::{Keyword, PatternOptions, ValidationError, Validator};
 use serde_json::{Value, json};
 
-use super::budget::{self, Exceeded};
-use super::instance::{Instance, Metered, STEP_BYTES};
+use crate::budget::{self, Exceeded};
+use crate::instance::{Instance, Metered, STEP_BYTES};
 
 /// Maximum product of a pattern's positions and a string's length: the worst case of the linear
 /// engine, a few seconds.
@@ -58,7 +58,7 @@ impl Size {
 
 /// The estimated cost of a pattern.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct PatternCost {
+pub(crate) struct PatternCost {
     size: Size,
     /// It has lookarounds, backreferences or word boundaries, which need the backtracking engine.
     backtracks: bool,
@@ -69,7 +69,7 @@ pub(super) struct PatternCost {
 
 impl PatternCost {
     /// Estimates the cost of any text, valid pattern or not.
-    pub(super) fn estimate(pattern: &str) -> PatternCost {
+    pub(crate) fn estimate(pattern: &str) -> PatternCost {
         let has_lookaround = LOOKAROUNDS.iter().any(|start| pattern.contains(start));
         let mut cost = PatternCost {
             backtracks: has_lookaround,
@@ -165,7 +165,7 @@ impl PatternCost {
     }
 
     /// The estimated memory of the compiled pattern.
-    pub(super) fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let memory_bytes = self.size.memory_bytes.saturating_add(PATTERN_BYTES);
         if self.backtracks {
             memory_bytes
@@ -175,7 +175,7 @@ impl PatternCost {
     }
 
     /// Whether a quick check can afford to match a string of this length.
-    pub(super) fn is_quick(&self, length_bytes: usize) -> bool {
+    pub(crate) fn is_quick(&self, length_bytes: usize) -> bool {
         !self.backtracks && self.size.positions.saturating_mul(length_bytes) <= QUICK_WORK_MAX
     }
 
@@ -194,7 +194,7 @@ impl PatternCost {
     }
 
     /// The maximum length of a name for `patternProperties`, which uses the engine's default limits.
-    pub(super) fn name_max_bytes(&self) -> usize {
+    pub(crate) fn name_max_bytes(&self) -> usize {
         if self.rescans() {
             self.string_max_bytes().min(DEFAULT_BACKTRACKING_MAX_BYTES)
         } else {
@@ -204,7 +204,7 @@ impl PatternCost {
 }
 
 /// The `regex` format: the crate's own implementation behind a check of the length.
-pub(super) fn is_regex(text: &str) -> bool {
+pub(crate) fn is_regex(text: &str) -> bool {
     static FORMAT: LazyLock<Validator> = LazyLock::new(|| {
         jsonschema::draft7::new(&json!({ "format": "regex" })).expect("the schema is valid")
     });
@@ -220,7 +220,7 @@ pub(super) fn is_regex(text: &str) -> bool {
 
 /// The `pattern` keyword: the crate's own implementation behind a check of the cost. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Pattern {
+pub(crate) struct Pattern {
     schema: Arc<Value>,
     matcher: Arc<Validator>,
     cost: PatternCost,
@@ -232,7 +232,7 @@ impl Pattern {
     /// # Errors
     ///
     /// The value is not a valid regular expression.
-    pub(super) fn new(pattern: &Value) -> Result<Pattern, ValidationError<'static>> {
+    pub(crate) fn new(pattern: &Value) -> Result<Pattern, ValidationError<'static>> {
         let schema = json!({ "pattern": pattern });
         Ok(Pattern {
             matcher: Arc::new(jsonschema::validator_for(&schema)?),

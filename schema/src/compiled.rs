@@ -13,10 +13,10 @@ use quorate_types::limits::ERROR_INPUT_MAX_CHARACTERS;
 use serde_json::{Map, Value, json};
 use tracing_mutex::parkinglot::Mutex;
 
-use super::budget::{self, Exceeded};
-use super::instance::{Instance, Metered, Surcharges, memory_bytes};
-use super::pattern::{Pattern, is_regex};
-use super::structure::{self, Structure};
+use crate::budget::{self, Exceeded};
+use crate::instance::{Instance, Metered, Surcharges, memory_bytes};
+use crate::pattern::{Pattern, is_regex};
+use crate::structure::{self, Structure};
 
 /// Maximum estimated memory of a compiled schema, without its patterns.
 const COMPILED_MAX_BYTES: usize = 48 << 20;
@@ -32,12 +32,12 @@ const MESSAGE_ERRORS_BASE_BYTES: usize = 4 << 20;
 const MESSAGE_ERRORS_FACTOR: usize = 64;
 
 /// A schema that is ready for use.
-pub(super) struct Compiled {
+pub struct Compiled {
     validator: Validator<Metered>,
     surcharges: Surcharges,
     is_quick: bool,
     /// Its estimated memory.
-    pub(super) size_bytes: usize,
+    pub size_bytes: usize,
 }
 
 impl Compiled {
@@ -46,7 +46,7 @@ impl Compiled {
     /// # Errors
     ///
     /// A message for the user: the schema is invalid or exceeds a limit.
-    pub(super) fn new(text: &str) -> Result<Compiled, String> {
+    pub fn new(text: &str) -> Result<Compiled, String> {
         budget::require_full();
         let schema: Value = serde_json::from_str(text).map_err(|error| error.to_string())?;
         let structure = Structure::analyze(&schema)?;
@@ -76,7 +76,7 @@ impl Compiled {
 
     /// Describes how a value violates the schema, or returns `None` if it is valid. A scalar that YAML
     /// parsers read differently, as in `country: NO`, takes the reading that the schema accepts.
-    pub(super) fn violations(&self, readings: &Readings) -> Option<String> {
+    pub fn violations(&self, readings: &Readings) -> Option<String> {
         if !self.is_quick {
             budget::require_full();
         }
@@ -260,7 +260,7 @@ fn describe_error(error: &ValidationError<'_>) -> String {
 }
 
 /// Truncates a text that may quote a long input.
-pub(super) fn shortened(mut text: String) -> String {
+pub(crate) fn shortened(mut text: String) -> String {
     if let Some((end, _)) = text.char_indices().nth(4 * ERROR_INPUT_MAX_CHARACTERS) {
         text.truncate(end);
         text.push('…');

@@ -8,10 +8,10 @@ use jsonschema::JsonType;
 use jsonschema::json::{Array, Json, Node, NodeIdentity, Object, SerdeJson, cmp};
 use serde_json::{Map, Number, Value};
 
-use super::budget::{self, Exceeded, charge};
+use crate::budget::{self, Exceeded, charge};
 
 /// Bytes of a string or of memory that one step covers.
-pub(super) const STEP_BYTES: usize = 32;
+pub(crate) const STEP_BYTES: usize = 32;
 /// Steps for following a recursive reference, which may add an entry to the validator's cache.
 const REFERENCE_STEPS: usize = 8;
 /// Approximate size of an error without its paths and copied values.
@@ -21,15 +21,15 @@ const MAP_BYTES: usize = 256;
 
 /// What a schema adds to the cost of reading a value.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Surcharges {
+pub(crate) struct Surcharges {
     /// Maximum size of the parts of the schema that one error copies.
-    pub(super) copied_bytes: usize,
+    pub(crate) copied_bytes: usize,
     /// Maximum growth of an error's schema path per level of the value.
-    pub(super) level_bytes: usize,
+    pub(crate) level_bytes: usize,
     /// Whether an error may copy the items of an array.
-    pub(super) copies_items: bool,
+    pub(crate) copies_items: bool,
     /// Maximum length of a property name that all of `patternProperties` can afford.
-    pub(super) name_max_bytes: usize,
+    pub(crate) name_max_bytes: usize,
 }
 
 /// For property names, which the validator checks without a reference to their object.
@@ -41,11 +41,11 @@ const NAME_SURCHARGES: Surcharges = Surcharges {
 };
 
 /// The representation.
-pub(super) struct Metered;
+pub(crate) struct Metered;
 
 /// A part of the value that is checked.
 #[derive(Debug)]
-pub(super) struct Instance<'a, T: ?Sized = Value> {
+pub(crate) struct Instance<'a, T: ?Sized = Value> {
     value: &'a T,
     /// The size of the paths in an error about this part.
     path_bytes: usize,
@@ -59,7 +59,7 @@ impl<T: ?Sized> Clone for Instance<'_, T> {
 }
 
 impl<'a> Instance<'a> {
-    pub(super) fn root(value: &'a Value, surcharges: &'a Surcharges) -> Self {
+    pub(crate) fn root(value: &'a Value, surcharges: &'a Surcharges) -> Self {
         Instance {
             value,
             path_bytes: surcharges.level_bytes,
@@ -68,7 +68,7 @@ impl<'a> Instance<'a> {
     }
 
     /// Returns the value without charging for it.
-    pub(super) fn unmetered(&self) -> &'a Value {
+    pub(crate) fn unmetered(&self) -> &'a Value {
         self.value
     }
 
@@ -222,7 +222,7 @@ impl<'a> Array<'a, Metered> for Instance<'a, [Value]> {
 }
 
 /// An iterator over the members of an object or the items of an array.
-pub(super) struct Children<'a, I> {
+pub(crate) struct Children<'a, I> {
     parent: Instance<'a, ()>,
     children: I,
 }
@@ -292,7 +292,7 @@ fn encode_canonically(value: &Value, encoded: &mut Vec<u8>) {
 }
 
 /// Estimates the memory that a copy of a value takes.
-pub(super) fn memory_bytes(value: &Value) -> usize {
+pub(crate) fn memory_bytes(value: &Value) -> usize {
     let heap_bytes = match value {
         Value::Null | Value::Bool(_) | Value::Number(_) => 0,
         Value::String(text) => text.len(),

@@ -1,7 +1,7 @@
 //! Static analysis of a schema, before it is compiled.
 //!
 //! `allOf`, `anyOf`, `$ref` and similar keywords apply subschemas to the same value without reading
-//! it, so the [`budget`](super::budget) does not see that work. Definitions that each refer twice to
+//! it, so the [`budget`](crate::budget) does not see that work. Definitions that each refer twice to
 //! the next one make it exponential. This module expands those keywords and limits the result.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use jsonschema::{Draft, ReferencingError, Registry};
 use serde_json::{Map, Value};
 
-use super::instance::{STEP_BYTES, Surcharges, memory_bytes};
-use super::pattern::PatternCost;
+use crate::instance::{STEP_BYTES, Surcharges, memory_bytes};
+use crate::pattern::PatternCost;
 
 /// Maximum number of keywords and list entries that apply to one value, with references expanded.
 const EXPANSION_MAX: usize = 100_000;
@@ -58,7 +58,7 @@ fn applicator(keyword: &str) -> Option<Applicator> {
 }
 
 /// The number of keywords and of their list entries in a subschema. Long names count several times.
-pub(super) fn weight(subschema: &Map<String, Value>) -> usize {
+pub(crate) fn weight(subschema: &Map<String, Value>) -> usize {
     let entries = |value: &Value| match value {
         Value::Array(items) => items.len(),
         Value::Object(map) => map.keys().map(|name| 1 + name.len() / STEP_BYTES).sum(),
@@ -73,25 +73,25 @@ pub(super) fn weight(subschema: &Map<String, Value>) -> usize {
 }
 
 /// The memory of the keyword values that the compiler copies out of a subschema.
-pub(super) fn copied_bytes(subschema: &Map<String, Value>) -> usize {
+pub(crate) fn copied_bytes(subschema: &Map<String, Value>) -> usize {
     let keywords = subschema.iter();
     let copied = keywords.filter(|(keyword, _)| *keyword == "not" || applicator(keyword).is_none());
     copied.map(|(_, value)| memory_bytes(value)).sum()
 }
 
 /// Identifies a part of a schema.
-pub(super) fn address(value: &Value) -> usize {
+pub(crate) fn address(value: &Value) -> usize {
     std::ptr::from_ref(value).addr()
 }
 
 /// The result of the analysis.
-pub(super) struct Structure {
+pub(crate) struct Structure {
     /// The expanded [`weight`] of each subschema, by its [`address`].
-    pub(super) expansions: HashMap<usize, usize>,
-    pub(super) surcharges: Surcharges,
-    pub(super) patterns_bytes: usize,
+    pub(crate) expansions: HashMap<usize, usize>,
+    pub(crate) surcharges: Surcharges,
+    pub(crate) patterns_bytes: usize,
     /// Whether a quick check may use the schema.
-    pub(super) is_quick: bool,
+    pub(crate) is_quick: bool,
 }
 
 impl Structure {
@@ -100,7 +100,7 @@ impl Structure {
     /// # Errors
     ///
     /// A message for the user: the schema refers to another document, or exceeds a limit.
-    pub(super) fn analyze(schema: &Value) -> Result<Structure, String> {
+    pub(crate) fn analyze(schema: &Value) -> Result<Structure, String> {
         let graph = Graph::build(schema).map_err(|error| error.to_string())?;
         let costs = graph
             .patterns

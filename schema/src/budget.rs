@@ -22,7 +22,7 @@ const TIME_PER_BYTE: Duration = Duration::from_micros(2);
 /// Maximum estimated size of the errors that a full check collects at a time.
 const ERRORS_MAX_BYTES: usize = 64 << 20;
 /// The stack of the thread that runs a full check. The check stops when it has used half of it.
-pub(super) const STACK_BYTES: usize = 16 << 20;
+pub const STACK_BYTES: usize = 16 << 20;
 
 /// The limits of a quick check, which runs on an async worker thread for about a millisecond.
 const QUICK_STEPS_MAX: u64 = 20_000;
@@ -34,28 +34,37 @@ const STEPS_PER_CLOCK_READ: u64 = 64;
 
 /// The limit that stopped a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub(super) enum Exceeded {
+pub enum Exceeded {
+    /// The steps are used up.
     #[error("it takes too many steps")]
     Steps,
+    /// The check's or the request's time is over.
     #[error("it takes too long")]
     Time,
+    /// The stack is used up.
     #[error("it recurses too deeply")]
     Stack,
+    /// The collected errors take too much memory.
     #[error("it produces too many errors")]
     Errors,
+    /// A match could take too long.
     #[error("a regular expression is too expensive for one of its strings")]
     Pattern,
+    /// The compiled schema would take too much memory.
     #[error("the compiled schema is too large")]
     Compilation,
 }
 
 /// Which limits apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Mode {
+pub enum Mode {
     /// Small limits. The caller repeats a check that exceeds them as a full check.
     Quick,
     /// All limits. The check also stops after the request's remaining time.
-    Full { remaining: Duration },
+    Full {
+        /// The time until the request's deadline.
+        remaining: Duration,
+    },
     /// All limits except time, for simulations, which must be deterministic.
     Untimed,
 }
@@ -89,7 +98,7 @@ thread_local! {
 }
 
 /// Starts a new budget on this thread.
-pub(super) fn start(mode: Mode) {
+pub fn start(mode: Mode) {
     let deadlines = match mode {
         Mode::Full { remaining } => Some(Deadlines {
             check: Instant::now() + TIME_BASE,
@@ -107,7 +116,7 @@ pub(super) fn start(mode: Mode) {
 }
 
 /// Restores the initial number of steps.
-pub(super) fn reset_steps() {
+pub(crate) fn reset_steps() {
     BUDGET.with(|budget| {
         let is_quick = budget.is_quick.get();
         let steps = if is_quick {
@@ -120,7 +129,7 @@ pub(super) fn reset_steps() {
 }
 
 /// Whether any limit was exceeded since [`start`].
-pub(super) fn was_exceeded() -> bool {
+pub fn was_exceeded() -> bool {
     BUDGET.with(|budget| budget.was_exceeded.get())
 }
 
@@ -130,7 +139,7 @@ pub(super) fn was_exceeded() -> bool {
 /// # Errors
 ///
 /// The limit that stopped `work`.
-pub(super) fn attempt<T>(work: impl FnOnce() -> T) -> Result<T, Exceeded> {
+pub fn attempt<T>(work: impl FnOnce() -> T) -> Result<T, Exceeded> {
     BUDGET.with(|budget| {
         budget.errors_left_bytes.set(if budget.is_quick.get() {
             QUICK_ERRORS_MAX_BYTES
@@ -145,20 +154,20 @@ pub(super) fn attempt<T>(work: impl FnOnce() -> T) -> Result<T, Exceeded> {
 }
 
 /// Unwinds to the nearest [`attempt`].
-pub(super) fn stop(exceeded: Exceeded) -> ! {
+pub fn stop(exceeded: Exceeded) -> ! {
     BUDGET.with(|budget| budget.was_exceeded.set(true));
     resume_unwind(Box::new(exceeded))
 }
 
 /// Stops a quick check before work that may take long.
-pub(super) fn require_full() {
+pub(crate) fn require_full() {
     if BUDGET.with(|budget| budget.is_quick.get()) {
         stop(Exceeded::Steps);
     }
 }
 
 /// Accounts for a value before it is parsed: it extends a full check and uses up a quick one.
-pub(super) fn add_value(size_bytes: usize) {
+pub(crate) fn add_value(size_bytes: usize) {
     BUDGET.with(|budget| {
         if budget.is_quick.get() {
             return charge(size_bytes);
@@ -175,7 +184,7 @@ pub(super) fn add_value(size_bytes: usize) {
 }
 
 /// Spends steps, and checks the stack and, at intervals, the clock.
-pub(super) fn charge(steps: usize) {
+pub(crate) fn charge(steps: usize) {
     BUDGET.with(|budget| {
         let before = budget.steps_left.get();
         let Some(after) = before.checked_sub(steps as u64) else {
@@ -197,12 +206,12 @@ pub(super) fn charge(steps: usize) {
 }
 
 /// Lowers the limit on errors for the rest of the current [`attempt`].
-pub(super) fn limit_errors(max_bytes: usize) {
+pub(crate) fn limit_errors(max_bytes: usize) {
     BUDGET.with(|budget| budget.errors_left_bytes.update(|left| left.min(max_bytes)));
 }
 
 /// Accounts for the memory of one error.
-pub(super) fn charge_error(size_bytes: usize) {
+pub(crate) fn charge_error(size_bytes: usize) {
     BUDGET.with(|budget| {
         let Some(left) = budget.errors_left_bytes.get().checked_sub(size_bytes) else {
             stop(Exceeded::Errors);
@@ -212,7 +221,7 @@ pub(super) fn charge_error(size_bytes: usize) {
 }
 
 /// Stops the check if its time or the request's time is over.
-pub(super) fn check_clock() {
+pub(crate) fn check_clock() {
     let deadlines = BUDGET.with(|budget| budget.deadlines.get());
     if deadlines.is_some_and(|deadlines| Instant::now() >= deadlines.check.min(deadlines.request)) {
         stop(Exceeded::Time);
