@@ -2,5 +2,6 @@
 
 mod planted;
 mod regressions;
+mod scripted_faults;
 mod stories;
 mod sweep;

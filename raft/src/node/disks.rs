@@ -359,7 +359,7 @@ impl Inner {
             met: self.disks.peer_disk(peer),
             cluster: catalog.cluster_id(),
             leads: self.rebalancer.leader_count(),
-            space: self.disk_space.report(),
+            space: self.disk_space.report_for_peers(),
             ..self.peers.heartbeat_to(peer)
         }
     }

@@ -7,7 +7,7 @@ mod intake;
 mod reclaim;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
 use quorate_proto::internal::SpaceReport;
@@ -32,6 +32,8 @@ const IDLE_HEARTBEATS: u64 = 10;
 pub(crate) struct DiskSpace {
     /// `None` if the disk does not report its space.
     sample: Mutex<Option<Sample>>,
+    /// Whether [`Inner::watch_space`] keeps `sample` up to date.
+    is_watched: AtomicBool,
     pub(super) intake: Intake,
     /// Held during a defragmentation.
     defragmenting: Arc<tokio::sync::Mutex<()>>,
@@ -53,6 +55,13 @@ impl DiskSpace {
 
     pub(super) fn report(&self) -> Option<SpaceReport> {
         self.sample.lock().map(|it| it.report)
+    }
+
+    /// The report for heartbeats. A node that is still starting has none: its start may hang on a stalled disk, and
+    /// its peers would refuse writes for that long.
+    pub(super) fn report_for_peers(&self) -> Option<SpaceReport> {
+        self.report()
+            .filter(|_| self.is_watched.load(Ordering::Relaxed))
     }
 }
 
@@ -84,6 +93,7 @@ fn next_report(
 impl Inner {
     /// Keeps the reports up to date until the node stops.
     pub(crate) async fn watch_space(self: Arc<Self>) {
+        self.disk_space.is_watched.store(true, Ordering::Relaxed);
         let mut log_bytes = 0;
         for heartbeats in 0_u64.. {
             let is_periodic = heartbeats.is_multiple_of(IDLE_HEARTBEATS);
