@@ -35,7 +35,7 @@ use crate::coordinator::local::{AppliedWrite, Durability, LocalWriter};
 use crate::coordinator::overlap::{CollectedState, Fallback};
 use crate::coordinator::read::{ReadRequest, SessionRequirement};
 use crate::coordinator::removal::Removal;
-use crate::coordinator::replicate::{Progress, Replication, StoredWrite, Waiter};
+use crate::coordinator::replicate::{Progress, Replication, StoredWrite, Waiter, needs_primaries};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner};
@@ -431,7 +431,7 @@ impl LocalWriter<'_> {
         let stand_in_delay = |rung: &FeasibleRung| {
             if rung.copies.is_local() {
                 STAND_IN_DELAY
-            } else if rung.required > 1 && collected.has_primaries(rung.required) {
+            } else if needs_primaries(rung.copies) && collected.has_primaries(rung.required) {
                 inner.step_timeout(placement, rung.deadline)
             } else {
                 STAND_IN_DELAY + farthest
@@ -594,7 +594,11 @@ async fn wait_for_rung<'a>(
             tokio::select! {
                 biased;
                 () = waiter.changed() => {}
-                () = tokio::time::sleep_until(rung.deadline) => break,
+                () = tokio::time::sleep_until(rung.deadline) => {
+                    if !waiter.count_own_hint() {
+                        break;
+                    }
+                }
                 () = tokio::time::sleep_until(next_stand_in_at), if !rung.strict => {
                     next_stand_in_at = Instant::now() + STAND_IN_DELAY;
                     if !waiter.send_to_stand_in() {

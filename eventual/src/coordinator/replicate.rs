@@ -43,6 +43,9 @@ struct State {
     missing: Vec<NodeId>,
     /// The number of stand-ins used so far.
     stand_ins_used: usize,
+    /// The coordinator is no primary, and no primary needs a stand-in yet. Its own hint is then the first stand-in
+    /// that is not yet asked, so that it does not take the place of a reachable primary in a quorum.
+    is_own_hint_spare: bool,
     /// The number of outstanding responses.
     in_flight: usize,
     /// Its client has received a response or stopped waiting.
@@ -81,6 +84,11 @@ pub(crate) struct Waiter {
     write: Arc<Replication>,
 }
 
+/// Whether a level overlaps others, and therefore prefers primaries to a faster stand-in.
+pub(crate) fn needs_primaries(copies: Copies) -> bool {
+    !matches!(copies, Copies::One | Copies::Count(1)) && !copies.is_local()
+}
+
 impl Replication {
     /// Sends a write to the reachable primaries, and to stand-ins for the others.
     pub(crate) fn begin(inner: &Arc<Inner>, stored: StoredWrite, targets: Targets) -> Waiter {
@@ -100,6 +108,7 @@ impl Replication {
         let mut recipients = targets.primaries;
         // A flapping primary gets its copy as usual, and a stand-in also keeps a hint.
         let stand_ins_needed = state.missing.len() + targets.flapping;
+        state.is_own_hint_spare = !stored.is_local_primary && stand_ins_needed == 0;
         while state.stand_ins_used < stand_ins_needed
             && let Some(stand_in) = state.stand_ins.pop()
         {
@@ -173,6 +182,7 @@ impl Replication {
                 if !state.missing.contains(&node) {
                     state.missing.push(node);
                 }
+                state.is_own_hint_spare = false;
                 fallback = state.next_stand_in();
             }
         }
@@ -229,7 +239,11 @@ impl Waiter {
     /// How many acknowledgements count towards a level.
     pub(crate) fn count(&self, copies: Copies, strict: bool) -> usize {
         if !strict && !copies.is_local() {
-            return self.write.state.lock().acks.count(false);
+            let state = self.write.state.lock();
+            let omits_own = state.is_own_hint_spare
+                && needs_primaries(copies)
+                && state.acks.stand_ins.contains(&self.inner.node);
+            return state.acks.count(false) - usize::from(omits_own);
         }
         // Count only current primaries. Some may have acknowledged before the range moved, and a mix of old
         // and new primaries would be a majority of neither set.
@@ -264,8 +278,16 @@ impl Waiter {
         }
     }
 
+    /// Lets the coordinator's own hint count towards every level. Returns whether it did not before.
+    pub(crate) fn count_own_hint(&self) -> bool {
+        std::mem::take(&mut self.write.state.lock().is_own_hint_spare)
+    }
+
     /// Asks the next stand-in. Returns whether there was one.
     pub(crate) fn send_to_stand_in(&self) -> bool {
+        if self.count_own_hint() {
+            return true;
+        }
         let next = self.write.state.lock().next_stand_in();
         if let Some(stand_in) = next {
             self.inner.send_store(stand_in, self.write.clone());

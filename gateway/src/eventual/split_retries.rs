@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_cluster::catalog::CatalogView;
-use quorate_eventual::{EventualError, WriteRequest, WriteResult};
+use quorate_eventual::{EventualError, Fallback, WriteRequest, WriteResult};
 use quorate_types::Effect;
 use tokio::time::Instant;
 
@@ -13,10 +13,38 @@ use crate::request::context::Context;
 
 /// Pause before a write is retried on a successor range.
 const SUCCESSOR_RETRY_PAUSE: Duration = Duration::from_millis(5);
+/// Longest delay of a write that has succeeded with stand-ins, and is repeated to reach the successor's primaries.
+const REPEAT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl EventualPath {
     /// Writes, and retries if the range is split or merged meanwhile.
     pub(crate) async fn write_through_splits(
+        &self,
+        request: &mut WriteRequest,
+        context: &Context,
+    ) -> Result<WriteResult, EventualError> {
+        let done = self.write_with_retries(request, context).await?;
+        // Healthy primaries refuse copies for a range that has ended, and stand-ins have then taken their place.
+        // The request ID makes the write keep its dot in the successor.
+        if done.fallback != Some(Fallback::Primaries)
+            || request.request_id.is_none()
+            || !self.router.has_ended(done.range)
+        {
+            return Ok(done);
+        }
+        let remaining = context.deadline.saturating_duration_since(Instant::now());
+        let again = Box::pin(self.write_with_retries(request, context));
+        match tokio::time::timeout(REPEAT_TIMEOUT.min(remaining / 2), again).await {
+            Ok(Ok(again)) if again.fallback != Some(Fallback::Primaries) => Ok(WriteResult {
+                replayed: done.replayed,
+                ..again
+            }),
+            _ => Ok(done),
+        }
+    }
+
+    /// Retries a write for as long as it fails because of a split or merge.
+    async fn write_with_retries(
         &self,
         request: &mut WriteRequest,
         context: &Context,

@@ -1,9 +1,13 @@
-//! Levels keep overlapping while a replica moves.
+//! Levels keep overlapping while a replica moves or its range splits.
 
 use futures::future::{Either, select};
+use quorate_eventual::{Fallback, WriteRequest, WriteRung};
+use quorate_types::{Ack, Author, Copies};
+use tokio::time::Instant;
 
 use super::*;
 use crate::cluster::moves::{holders, move_replica};
+use crate::cluster::splits::split;
 use crate::cluster::world::with_cluster;
 
 #[test]
@@ -96,5 +100,73 @@ fn a_former_primary_does_not_count_a_ladder_again() {
         world.network.heal();
         sleep(SETTLE).await;
         assert_eq!(keyspace.settled("k").await, ["11"]);
+    });
+}
+
+/// A node coordinates without a replica when that replica leaves during the request.
+#[test]
+fn the_hint_of_a_coordinator_does_not_replace_a_reachable_primary() {
+    with_cluster(44, |world| async move {
+        let keyspace = Keyspace::create(&world, "eventual", "siblings").await;
+        let (world, keyspace) = (&world, &keyspace);
+        let late = keyspace.followers[0];
+        keyspace.delay_to(late, 60);
+        let write_at_all = async |value, budget_ms| {
+            let node = &world.nodes[keyspace.stand_in];
+            let catalog = node.catalog();
+            let (range, key) = catalog.keyspace(&keyspace.name).unwrap().route(b"k");
+            let request = WriteRequest {
+                range: range.id,
+                key,
+                update: put(value),
+                seen: Some(Default::default()),
+                session: Default::default(),
+                sent_at: None,
+                is_retry: false,
+                expiry: None,
+                timestamp: node.now(),
+                author: Author::NONE,
+                request_id: None,
+                digest: 0,
+                strong: Vec::new(),
+                rungs: vec![WriteRung {
+                    copies: Copies::All,
+                    strict: false,
+                    ack: Ack::Disk,
+                    deadline: Instant::now() + Duration::from_millis(budget_ms),
+                }],
+            };
+            let store = &world.eventual_stores[keyspace.stand_in];
+            store.write(&request).await.unwrap().fallback
+        };
+        assert_eq!(write_at_all("v", 3_000).await, None);
+        assert_eq!(keyspace.read(late, "k", "eventual:one").await, ["v"]);
+        // Without the time for that primary, the write still succeeds.
+        assert_eq!(write_at_all("w", 30).await, Some(Fallback::Primaries));
+    });
+}
+
+#[test]
+fn a_quorum_write_reaches_the_primaries_although_its_range_splits() {
+    with_cluster(45, |world| async move {
+        let keyspace = Keyspace::create(&world, "mixed", "counter").await;
+        let (world, keyspace) = (&world, &keyspace);
+        // The late coordinator is the last to learn of each split.
+        let late = keyspace.followers[0];
+        keyspace.delay_to(late, 60);
+        let increments = (0..200).map(async |number| {
+            sleep(Duration::from_millis(20) * number).await;
+            let update = Update::Increment(1);
+            let written = keyspace.write(late, "k", update, "eventual:quorum").await;
+            assert_ne!(written.receipt.fallback, "primaries", "increment {number}");
+        });
+        let splits = async {
+            for at in ["a", "b", "c"] {
+                sleep(Duration::from_millis(300)).await;
+                split(world, &keyspace.name, at).await;
+            }
+        };
+        futures::join!(futures::future::join_all(increments), splits);
+        assert_eq!(keyspace.settled("k").await, ["200"]);
     });
 }
