@@ -8,7 +8,7 @@ use quorate_proto::v1;
 use quorate_types::{Effect, RangeId, Reason, RequestHandle, RequestId, Timestamp, boxed_future};
 use tokio::time::Instant;
 
-use crate::client::Client;
+use crate::client::{Client, Destination};
 use crate::endpoints::Visited;
 use crate::environment;
 use crate::error::{ClientError, Fate, LostError};
@@ -186,7 +186,10 @@ impl PendingRequest<'_> {
             let Some(attempt_timeout) = self.attempt_timeout() else {
                 return self.finish();
             };
-            let index = self.endpoint();
+            let sent = self
+                .client
+                .destination(&self.request, self.range, self.visited);
+            let index = sent.index;
             self.visited.add(index);
             self.attempts += 1;
             self.mark_retry();
@@ -194,7 +197,7 @@ impl PendingRequest<'_> {
             let failure = match self.client.intercept(&self.request, result).await {
                 Ok(response) => {
                     self.client
-                        .update_routes(&self.request, &response, self.range, index);
+                        .update_routes(&self.request, &response, self.range, sent);
                     self.client
                         .notify_observer(&self.request, &response, self.started);
                     if batch_retry::has_reused_id(&response) {
@@ -208,7 +211,7 @@ impl PendingRequest<'_> {
                 }
                 Err(failure) => failure,
             };
-            match self.on_failure(failure, index) {
+            match self.on_failure(failure, sent) {
                 RetryDecision::Retry { pause, .. } if shared.retries && self.may_retry() => {
                     if !self.pause(pause).await {
                         return self.finish();
@@ -228,17 +231,6 @@ impl PendingRequest<'_> {
             let elapsed_us = self.started.elapsed().as_micros() as u64;
             id.retry_age_us = Some(self.initial_age_us.saturating_add(elapsed_us).max(1));
         }
-    }
-
-    /// Picks the endpoint of the next attempt. The eventual store has no leaders, so any node will
-    /// do.
-    fn endpoint(&self) -> usize {
-        let shared = &self.client.shared;
-        if !self.client.target_stores(&self.request).strong {
-            return shared.endpoints.pick_sticky(self.visited);
-        }
-        let leader = self.range.and_then(|range| shared.routes.leader_of(range));
-        shared.endpoints.pick(leader, self.visited)
     }
 
     /// Whether a retry is safe. A write with a request ID is applied once per range, but in the
@@ -304,7 +296,7 @@ impl PendingRequest<'_> {
     }
 
     /// Records a failure and decides the next step.
-    fn on_failure(&mut self, failure: Failure, index: usize) -> RetryDecision {
+    fn on_failure(&mut self, failure: Failure, sent: Destination) -> RetryDecision {
         let shared = &self.client.shared;
         let untried = self.visited.has_unvisited(shared.endpoints.len());
         let is_reused = is_reused_id(&failure);
@@ -328,13 +320,13 @@ impl PendingRequest<'_> {
         } = next
         {
             if rest_endpoint {
-                shared.endpoints.mark_unhealthy(index);
+                shared.endpoints.mark_unhealthy(sent.index);
             }
             match self.range {
-                Some(range) if self.client.target_stores(&self.request).strong => {
-                    shared.routes.forget_leader(range);
+                Some(range) => {
+                    let target = sent.preference.target;
+                    shared.routes.update(range, |route| route.forget(target));
                 }
-                Some(_) => {}
                 // If all attempts fail, the error's handle needs the range.
                 None if self.retry_state.maybe_applied => {
                     self.client.refresh_routes_in_background(&self.request);
@@ -436,7 +428,7 @@ impl PendingRequest<'_> {
             // A range knows only writes in its log; it would report eventual ones as not applied.
             handle: range
                 .zip(request)
-                .filter(|_| !self.client.target_stores(&self.request).eventual)
+                .filter(|_| !self.client.may_be_eventual(&self.request))
                 // The range would report the outcome of the other write.
                 .filter(|_| !self.last_failure.as_ref().is_some_and(is_reused_id))
                 .map(|(range, request)| RequestHandle { range, request }),

@@ -3,25 +3,26 @@
 //! Operations are in `reads`, `writes`, `scans` and `admin`; the retry loop is in `attempts`.
 
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::v1;
-use quorate_types::{ClientId, NodeId, RangeId, Revision, validate_keyspace_name};
+use quorate_types::{ClientId, RangeId, Revision, validate_keyspace_name};
 
 use crate::admin::Admin;
 use crate::auth_channel::{InProcess, Transport};
 use crate::bearer::Bearer;
-use crate::endpoints::Endpoints;
+use crate::endpoints::{Endpoints, Visited};
 use crate::environment;
 use crate::error::ClientError;
 use crate::leader_cache::Routes;
-use crate::limits::ATTEMPT_TIMEOUT;
 use crate::observer::Observer;
 use crate::options::{ClientOptions, TlsOptions};
 use crate::pipeline::{Pipeline, PipelineStreams};
 use crate::request::{self, Request, Response};
 use crate::request_ids::Identity;
+use crate::route_refresh::{refresh_keyspace, refresh_leaders, refresh_locations};
+use crate::routing::{Preference, RangeRoute, Target, View};
 use crate::session::Session;
 
 /// A connection to a Quorate cluster, bound to one keyspace. Cheap to clone: clones share
@@ -36,11 +37,14 @@ pub struct Client {
     pub(crate) streams: Option<Arc<PipelineStreams>>,
 }
 
-/// The stores that may serve a request. A ladder may include both.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct TargetStores {
-    pub(crate) eventual: bool,
-    pub(crate) strong: bool,
+/// Where an attempt was sent, and why.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Destination {
+    pub(crate) index: usize,
+    pub(crate) preference: Preference,
+    home: usize,
+    /// The range's route at that time.
+    route: RangeRoute,
 }
 
 fn is_eventual(rung: &v1::Rung) -> bool {
@@ -223,20 +227,61 @@ impl Client {
         self.shared.routes.range_of(keyspace, key)
     }
 
-    /// Which stores may serve the request, as far as is known.
-    pub(crate) fn target_stores(&self, request: &Request) -> TargetStores {
-        let rungs = request::rungs(request);
-        let is_eventual_by_default =
-            || request::keyspace_name(request).is_some_and(|it| self.shared.routes.is_eventual(it));
-        TargetStores {
-            eventual: match rungs {
-                [] => matches!(request, Request::Update(_)) || is_eventual_by_default(),
-                rungs => rungs.iter().any(is_eventual),
+    fn is_eventual_by_default(&self, request: &Request) -> bool {
+        request::keyspace_name(request).is_some_and(|it| self.shared.routes.is_eventual(it))
+    }
+
+    /// Whether the eventual store may serve the request, as far as is known.
+    pub(crate) fn may_be_eventual(&self, request: &Request) -> bool {
+        match request::rungs(request) {
+            [] => matches!(request, Request::Update(_)) || self.is_eventual_by_default(request),
+            rungs => rungs.iter().any(is_eventual),
+        }
+    }
+
+    /// Picks the endpoint of a request's next attempt.
+    pub(crate) fn destination(
+        &self,
+        request: &Request,
+        range: Option<RangeId>,
+        visited: Visited,
+    ) -> Destination {
+        let (shared, rungs) = (&self.shared, request::rungs(request));
+        let endpoints = &shared.endpoints;
+        let is_default = rungs.first().is_none_or(|it| it.level == 0);
+        let preference = Preference::new(rungs, is_default && self.is_eventual_by_default(request));
+        let is_anywhere = preference.target == Target::Leader && !preference.is_local;
+        let home = match preference.is_eventual() {
+            true => endpoints.pick_sticky(visited),
+            false if is_anywhere => 0,
+            false => endpoints.pick_sticky(Visited::default()),
+        };
+        let route = range.map(|it| shared.routes.route(it)).unwrap_or_default();
+        let locations = endpoints.locations();
+        let view = View {
+            locations: &locations,
+            home,
+            preference,
+        };
+        // Without retries, a route to a replica that has failed would cause an error.
+        let routed = route
+            .endpoint(view)
+            .filter(|index| (shared.retries || is_anywhere) && !visited.has(*index));
+        let index = match routed {
+            Some(_) => endpoints.pick(routed, visited),
+            None if preference.is_eventual() => home,
+            None if preference.is_local => endpoints.pick(Some(home), visited),
+            None => match endpoints.pick(None, visited) {
+                next if view.allows(next) || locations[home].is_none() => next,
+                next if visited.has(home) => next,
+                _ => home,
             },
-            strong: match rungs {
-                [] => !is_eventual_by_default(),
-                rungs => !rungs.iter().all(is_eventual),
-            },
+        };
+        Destination {
+            index,
+            preference,
+            home,
+            route,
         }
     }
 
@@ -246,10 +291,10 @@ impl Client {
         request: &Request,
         response: &Response,
         expected: Option<RangeId>,
-        index: usize,
+        sent: Destination,
     ) {
         let shared = &self.shared;
-        shared.endpoints.mark_healthy(index);
+        shared.endpoints.mark_healthy(sent.index);
         let Some(receipt) = request::receipt_of(response) else {
             return;
         };
@@ -262,9 +307,8 @@ impl Client {
         ) {
             shared.routes.record_default_store(keyspace, eventual);
         }
-        // A node that serves an eventual request is not necessarily the leader.
-        if receipt.role() == v1::Role::Leader && range.0 != 0 && !eventual {
-            shared.routes.record_leader(range, NodeId(receipt.node));
+        if range.0 != 0 {
+            self.learn_route(request, receipt, expected, sent);
         }
         if expected == Some(range) {
             return;
@@ -284,6 +328,51 @@ impl Client {
         }
     }
 
+    /// Records the node that served a range, and fetches what later requests need to reach it directly.
+    fn learn_route(
+        &self,
+        request: &Request,
+        receipt: &v1::Receipt,
+        expected: Option<RangeId>,
+        sent: Destination,
+    ) {
+        let (endpoints, routes) = (&self.shared.endpoints, &self.shared.routes);
+        let range = RangeId(receipt.range);
+        let keyspace = request::routing(request).map(|(keyspace, _)| keyspace);
+        let locations = endpoints.locations();
+        let mut view = View {
+            locations: &locations,
+            home: sent.home,
+            preference: sent.preference,
+        };
+        // A request that was not routed by this range must not replace its replica.
+        if expected != Some(range) {
+            view.preference.target = Target::Leader;
+        }
+        routes.update(range, |route| route.learn(sent.route, receipt, view));
+        // Another region received the request, so the endpoint is a load balancer or has a new node.
+        let has_moved = receipt.distance_us == 0
+            && matches!(&locations[sent.index], Some(it) if it.region != receipt.region);
+        let lacks_locations = locations.iter().any(Option::is_none);
+        drop(locations);
+        if has_moved {
+            endpoints.set_location(sent.index, None);
+        }
+        let Some(keyspace) = keyspace.filter(|_| expected.is_some() && endpoints.len() > 1) else {
+            return;
+        };
+        let now = || Duration::from_millis(endpoints.now_millis());
+        if lacks_locations && routes.location_refresh.lock().record_miss(now()) {
+            tokio::spawn(refresh_locations(Arc::downgrade(&self.shared)));
+        }
+        if sent.preference.target == Target::Majority
+            && routes.is_leader_refresh_due(keyspace, now())
+        {
+            let shared = Arc::downgrade(&self.shared);
+            tokio::spawn(refresh_leaders(shared, keyspace.to_owned(), sent.index));
+        }
+    }
+
     /// Refreshes the routes of the request's keyspace, unless that was tried recently.
     pub(crate) fn refresh_routes_in_background(&self, request: &Request) {
         let shared = &self.shared;
@@ -294,44 +383,8 @@ impl Client {
 
     fn spawn_route_refresh(&self, request: &Request) {
         if let Some((keyspace, _)) = request::routing(request) {
-            let refresh = refresh_routes(Arc::downgrade(&self.shared), keyspace.to_owned());
+            let refresh = refresh_keyspace(Arc::downgrade(&self.shared), keyspace.to_owned());
             tokio::spawn(refresh);
-        }
-    }
-}
-
-/// Fetches each endpoint's node ID and the keyspace's ranges. Failures are ignored: requests work
-/// without routes, and the refresh is repeated later.
-async fn refresh_routes(shared: Weak<Shared>, keyspace: String) {
-    let Some(shared) = shared.upgrade() else {
-        return;
-    };
-    let node_ids = shared.endpoints.unidentified().into_iter().map(|index| {
-        let mut admin = shared.endpoints.get(index).admin();
-        async move {
-            let status = admin.status(v1::StatusRequest {});
-            let response = tokio::time::timeout(ATTEMPT_TIMEOUT, status)
-                .await
-                .ok()?
-                .ok()?;
-            Some((index, NodeId(response.into_inner().answered_by)))
-        }
-    });
-    for (index, node) in futures::future::join_all(node_ids)
-        .await
-        .into_iter()
-        .flatten()
-    {
-        shared.endpoints.set_node_id(index, node);
-    }
-    let index = shared
-        .endpoints
-        .pick(None, crate::endpoints::Visited::default());
-    let mut admin = shared.endpoints.get(index).admin();
-    let list = admin.list_keyspaces(v1::ListKeyspacesRequest { name: keyspace });
-    if let Ok(Ok(response)) = tokio::time::timeout(ATTEMPT_TIMEOUT, list).await {
-        for keyspace in &response.into_inner().keyspaces {
-            shared.routes.record_keyspace(keyspace);
         }
     }
 }

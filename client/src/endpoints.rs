@@ -1,11 +1,12 @@
 //! A client's endpoints and connections: which endpoint to try next, and which to avoid after a
 //! failure. Connections are opened on first use and reopened when they break.
 //!
-//! Requests are sent by `attempts`; range leaders are tracked in `leader_cache`.
+//! Requests are sent by `attempts`; `routing` finds the node that serves a range.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use parking_lot::{RwLock, RwLockReadGuard};
 use quorate_proto::v1::access_client::AccessClient;
 use quorate_proto::v1::admin_client::AdminClient;
 use quorate_proto::v1::backup_client::BackupClient;
@@ -13,8 +14,8 @@ use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::lease_client::LeaseClient;
 use quorate_proto::v1::watch_client::WatchClient;
 use quorate_tls::{CertificateOwner, CoalescingConnector, Connector, Credentials, tcp_connector};
+use quorate_types::FieldError;
 use quorate_types::limits::MESSAGE_MAX_BYTES;
-use quorate_types::{FieldError, NodeId};
 use tokio::time::Instant;
 use tonic::transport::Endpoint as Dialer;
 
@@ -25,14 +26,17 @@ use crate::limits::{
     CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, ENDPOINT_REST, KEEP_ALIVE, STREAM_WINDOW_BYTES,
 };
 use crate::options::{ClientOptions, TlsOptions};
+use crate::routing::Location;
 
 /// All endpoints of a client.
 #[derive(Debug)]
 pub(crate) struct Endpoints {
     all: Vec<Endpoint>,
     next_index: AtomicUsize,
-    /// The sticky endpoint for requests that any node can serve equally well.
+    /// The home endpoint, which receives eventual requests without a route.
     sticky_index: AtomicUsize,
+    /// The node at each address, if known.
+    locations: RwLock<Vec<Option<Location>>>,
     /// Times are stored as milliseconds since this instant.
     created_at: Instant,
 }
@@ -48,8 +52,6 @@ pub(crate) struct Endpoint {
     avoid_until_millis: AtomicU64,
     /// When it last responded; 0: never.
     responded_at_millis: AtomicU64,
-    /// The ID of the node at this address. 0 if unknown.
-    node: AtomicU64,
 }
 
 /// The endpoints that a request has tried, one bit each.
@@ -100,6 +102,7 @@ impl Endpoints {
 
     fn from_list(all: Vec<Endpoint>) -> Self {
         Self {
+            locations: RwLock::new(vec![None; all.len()]),
             all,
             next_index: AtomicUsize::new(0),
             sticky_index: AtomicUsize::new(0),
@@ -120,12 +123,12 @@ impl Endpoints {
         self.all.iter().map(address).collect()
     }
 
-    /// Picks the next endpoint: the preferred node if it is healthy and untried. Otherwise uses
+    /// Picks the next endpoint: the preferred one if it is healthy and untried. Otherwise uses
     /// round robin, starting with healthy, untried endpoints and falling back to any.
-    pub(crate) fn pick(&self, preferred: Option<NodeId>, visited: Visited) -> usize {
+    pub(crate) fn pick(&self, preferred: Option<usize>, visited: Visited) -> usize {
         let now = self.now_millis();
         let is_usable = |index: usize| !visited.has(index) && !self.all[index].is_avoided_at(now);
-        if let Some(index) = preferred.and_then(|node| self.index_of(node))
+        if let Some(index) = preferred
             && is_usable(index)
         {
             return index;
@@ -139,7 +142,7 @@ impl Endpoints {
             .unwrap_or(first)
     }
 
-    /// Picks the endpoint for an eventual request. It stays the same while it is healthy, so that
+    /// Picks the home endpoint. It stays the same while it is healthy, so that
     /// this client's writes see its earlier writes. Starts with the first configured endpoint.
     pub(crate) fn pick_sticky(&self, visited: Visited) -> usize {
         let now = self.now_millis();
@@ -164,7 +167,7 @@ impl Endpoints {
         let until = self.now_millis().saturating_add(avoid_millis);
         endpoint.avoid_until_millis.store(until, Ordering::Relaxed);
         endpoint.responded_at_millis.store(0, Ordering::Relaxed);
-        endpoint.node.store(0, Ordering::Relaxed);
+        self.set_location(index, None);
     }
 
     /// Marks the endpoint as healthy after a response.
@@ -191,21 +194,28 @@ impl Endpoints {
     /// Healthy endpoints whose node ID is unknown.
     pub(crate) fn unidentified(&self) -> Vec<usize> {
         let now = self.now_millis();
-        let is_unidentified = |index: &usize| {
-            let endpoint = &self.all[*index];
-            endpoint.node.load(Ordering::Relaxed) == 0 && !endpoint.is_avoided_at(now)
-        };
+        let locations = self.locations();
+        let is_unidentified =
+            |index: &usize| locations[*index].is_none() && !self.all[*index].is_avoided_at(now);
         (0..self.all.len()).filter(is_unidentified).collect()
     }
 
-    /// Records the endpoint's node ID.
-    pub(crate) fn set_node_id(&self, index: usize, node: NodeId) {
-        self.all[index].node.store(node.0, Ordering::Relaxed);
+    /// An endpoint that has identified itself since it last failed.
+    pub(crate) fn pick_identified(&self) -> Option<usize> {
+        let first = self.next_index.load(Ordering::Relaxed);
+        let locations = self.locations();
+        let mut round_robin = (0..self.all.len()).map(|step| (first + step) % self.all.len());
+        round_robin.find(|index| locations[*index].is_some())
     }
 
-    fn index_of(&self, node: NodeId) -> Option<usize> {
-        let has_id = |endpoint: &Endpoint| endpoint.node.load(Ordering::Relaxed) == node.0;
-        self.all.iter().position(has_id)
+    /// Records or forgets the endpoint's node.
+    pub(crate) fn set_location(&self, index: usize, location: Option<Location>) {
+        self.locations.write()[index] = location;
+    }
+
+    /// The node of each endpoint.
+    pub(crate) fn locations(&self) -> RwLockReadGuard<'_, Vec<Option<Location>>> {
+        self.locations.read()
     }
 
     /// Milliseconds since this client was created; never 0, which means "none".
@@ -266,7 +276,6 @@ impl Endpoint {
             next_index: AtomicUsize::new(0),
             avoid_until_millis: AtomicU64::new(0),
             responded_at_millis: AtomicU64::new(0),
-            node: AtomicU64::new(0),
         }
     }
 
@@ -393,18 +402,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn preferred_node_is_picked_while_healthy_and_untried() {
+    async fn preferred_endpoint_is_picked_while_healthy_and_untried() {
         let endpoints = three();
-        endpoints.set_node_id(2, NodeId(9));
         for _ in 0..3 {
-            assert_eq!(endpoints.pick(Some(NodeId(9)), Visited::default()), 2);
+            assert_eq!(endpoints.pick(Some(2), Visited::default()), 2);
         }
         let mut visited = Visited::default();
         visited.add(2);
-        assert_ne!(endpoints.pick(Some(NodeId(9)), visited), 2);
+        assert_ne!(endpoints.pick(Some(2), visited), 2);
         endpoints.mark_unhealthy(2);
-        assert_ne!(endpoints.pick(Some(NodeId(9)), Visited::default()), 2);
-        assert_ne!(endpoints.pick(Some(NodeId(4)), Visited::default()), 2);
+        assert_ne!(endpoints.pick(Some(2), Visited::default()), 2);
     }
 
     #[tokio::test]

@@ -1,26 +1,29 @@
-//! The routing cache: maps a keyspace and key to a range, and a range to its leader. It only saves
+//! The routing cache: maps a keyspace and key to a range, and a range to its nodes. It only saves
 //! a hop. Stale entries cost latency but not correctness, because any node accepts any request.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use quorate_proto::v1;
-use quorate_types::{Mode, NodeId, Partitioning, RangeId};
+use quorate_types::{Mode, Partitioning, RangeId};
 
 use crate::key_bounds::KeyBounds;
-use crate::limits::{LEARN_AFTER_REQUESTS, LEARN_PAUSE};
+use crate::limits::{LEARN_AFTER_REQUESTS, LEARN_PAUSE, ROUTES_MAX};
+use crate::routing::{RangeRoute, RefreshSchedule};
 
 /// The routes that one client has learned.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     keyspaces: RwLock<HashMap<String, KeyspaceRoute>>,
-    leaders: RwLock<HashMap<RangeId, NodeId>>,
+    ranges: RwLock<HashMap<RangeId, RangeRoute>>,
     /// Keyspaces whose default level is an eventual one.
     eventual: RwLock<HashSet<String>>,
     /// Number of requests whose range was unknown.
     misses: AtomicU64,
     next_refresh_millis: AtomicU64,
+    pub(crate) location_refresh: Mutex<RefreshSchedule>,
 }
 
 #[derive(Debug)]
@@ -30,6 +33,7 @@ struct KeyspaceRoute {
     ranges: Vec<RangeId>,
     /// Learned key bounds, used if an ordered keyspace has several ranges.
     bounds: KeyBounds,
+    leader_refresh: Mutex<RefreshSchedule>,
 }
 
 impl KeyspaceRoute {
@@ -57,6 +61,7 @@ impl KeyspaceRoute {
                 partitioning,
                 ranges,
                 bounds: KeyBounds::default(),
+                leader_refresh: Mutex::default(),
             }),
         }
     }
@@ -80,24 +85,41 @@ impl Routes {
         true
     }
 
-    /// The range's last known leader.
-    pub(crate) fn leader_of(&self, range: RangeId) -> Option<NodeId> {
-        self.leaders.read().get(&range).copied()
+    /// The range's last known nodes.
+    pub(crate) fn route(&self, range: RangeId) -> RangeRoute {
+        self.ranges.read().get(&range).copied().unwrap_or_default()
     }
 
-    /// Records the node that served as leader.
-    pub(crate) fn record_leader(&self, range: RangeId, node: NodeId) {
-        if self.leader_of(range) != Some(node) {
-            self.leaders.write().insert(range, node);
+    /// Changes a range's route. Most responses change nothing, and take only the read lock.
+    pub(crate) fn update(&self, range: RangeId, change: impl Fn(&mut RangeRoute)) {
+        let known = self.route(range);
+        let mut changed = known;
+        change(&mut changed);
+        if changed != known {
+            let mut ranges = self.ranges.write();
+            if ranges.len() >= ROUTES_MAX {
+                ranges.clear();
+            }
+            change(ranges.entry(range).or_default());
         }
     }
 
-    /// Forgets a leader after a failed attempt. A later response identifies its successor.
-    pub(crate) fn forget_leader(&self, range: RangeId) {
-        self.leaders.write().remove(&range);
+    /// Counts a request that cannot confirm its leader, and returns whether to fetch the keyspace's leaders.
+    pub(crate) fn is_leader_refresh_due(&self, keyspace: &str, now: Duration) -> bool {
+        let keyspaces = self.keyspaces.read();
+        let route = keyspaces.get(keyspace);
+        route.is_some_and(|it| it.leader_refresh.lock().record_miss(now))
+            && !self.is_eventual(keyspace)
     }
 
-    /// Records a keyspace's layout. Known leaders are kept, because range IDs are never reused.
+    /// Records that the user may not fetch the keyspace's leaders.
+    pub(crate) fn stop_leader_refresh(&self, keyspace: &str) {
+        if let Some(route) = self.keyspaces.read().get(keyspace) {
+            route.leader_refresh.lock().stop();
+        }
+    }
+
+    /// Records a keyspace's layout. Known routes are kept, because range IDs are never reused.
     pub(crate) fn record_keyspace(&self, keyspace: &v1::Keyspace) {
         let options = keyspace.options.as_ref();
         if let Some(mode) = options.and_then(|options| options.mode.parse::<Mode>().ok()) {
@@ -107,6 +129,7 @@ impl Routes {
             let mut keyspaces = self.keyspaces.write();
             if let Some(known) = keyspaces.remove(&keyspace.name) {
                 route.bounds = known.bounds;
+                route.leader_refresh = known.leader_refresh;
             }
             keyspaces.insert(keyspace.name.clone(), route);
         }

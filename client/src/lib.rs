@@ -280,6 +280,8 @@ mod request;
 mod request_ids;
 mod response;
 mod retry;
+mod route_refresh;
+mod routing;
 mod scans;
 pub mod secrets;
 mod session;

@@ -74,6 +74,12 @@ pub const LEARN_AFTER_REQUESTS: u64 = 16;
 /// Minimum interval between two route refreshes.
 pub const LEARN_PAUSE: Duration = Duration::from_secs(2);
 
+/// Maximum interval between two refreshes of leaders or of node IDs while requests need them.
+pub const LEARN_PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// Maximum number of ranges with a route. All routes are forgotten when it is reached.
+pub const ROUTES_MAX: usize = 65_536;
+
 /// HTTP/2 flow control windows, bytes: of one stream, of one connection.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// See [`STREAM_WINDOW_BYTES`], which bounds the memory. h2 closes a connection once the overhead of its small

@@ -1,6 +1,6 @@
 //! Pipelining: many requests in flight on one stream per endpoint.
 //!
-//! A pipelined request is routed and retried like any other: it goes to the leader's endpoint if
+//! A pipelined request is routed and retried like any other: it goes to its leader or replica if
 //! known, and is retried elsewhere if its stream ends. [`PIPELINE_IN_FLIGHT_MAX`] limits the
 //! requests of the whole pipeline and [`PIPELINE_IN_FLIGHT_MAX_KIB`] their size. Further requests
 //! wait (backpressure).

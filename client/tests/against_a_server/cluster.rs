@@ -95,6 +95,8 @@ struct State {
     revision: u64,
     /// All leases have expired.
     leases_expired: bool,
+    /// The node that serves eventual requests, instead of node 1.
+    replica: Option<u64>,
 }
 
 impl State {
@@ -225,6 +227,11 @@ impl Cluster {
         self.shared.state.lock().admin_calls.clone()
     }
 
+    /// Makes all servers report that this node served their eventual requests.
+    pub fn set_replica(&self, node: u64) {
+        self.shared.state.lock().replica = Some(node);
+    }
+
     /// Ends all leases.
     pub fn end_leases(&self) {
         self.shared.state.lock().leases_expired = true;
@@ -284,10 +291,10 @@ impl SharedState {
     }
 
     /// A receipt from a node that is not the leader.
-    fn eventual_receipt() -> Option<v1::Receipt> {
+    fn eventual_receipt(node: u64) -> Option<v1::Receipt> {
         Some(v1::Receipt {
             level: Some(eventual_one()),
-            node: 1,
+            node,
             role: v1::Role::Primary.into(),
             range: RANGE,
             context: Bytes::from_static(CONTEXT),
@@ -298,7 +305,7 @@ impl SharedState {
     /// Emulates the eventual store, which does not deduplicate: a write sent twice is applied twice.
     fn apply_eventually(&self, request: &Request) -> Option<Response> {
         let mut state = self.state.lock();
-        let receipt = Self::eventual_receipt();
+        let receipt = Self::eventual_receipt(state.replica.unwrap_or(1));
         Some(match request {
             Request::Update(update) => {
                 let applied = state.applied.entry(update.key.clone()).or_default();

@@ -9,5 +9,6 @@ mod leases;
 mod operations;
 mod pipelines;
 mod retries;
+mod routing;
 mod updates;
 mod watches;

@@ -7,7 +7,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::admin_server::Admin;
 use tonic::Status;
 
-use super::{RANGE, Server};
+use super::{LEADER, RANGE, Server};
 
 #[tonic::async_trait]
 impl Admin for Server {
@@ -135,7 +135,13 @@ impl Admin for Server {
         _: tonic::Request<v1::RangesRequest>,
     ) -> Result<tonic::Response<v1::RangesResponse>, Status> {
         self.admin("ranges").await?;
-        Ok(tonic::Response::new(v1::RangesResponse::default()))
+        Ok(tonic::Response::new(v1::RangesResponse {
+            ranges: vec![v1::RangeStatus {
+                id: RANGE,
+                leader: LEADER,
+                ..v1::RangeStatus::default()
+            }],
+        }))
     }
 
     async fn ring(
