@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import itertools
 import json
 import os
 import signal
+import socket
 import subprocess
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent import futures
@@ -52,7 +55,7 @@ def find_program() -> Path | None:
 
 
 class Cluster:
-    """A three-node `quorate dev` cluster in its own directory, on free ports."""
+    """A `quorate dev` cluster in its own directory, on free ports."""
 
     def __init__(self, program: Path, directory: Path, *arguments: str) -> None:
         self.program = program
@@ -158,6 +161,51 @@ def start_cluster(program: Path, tmp_path: Path) -> Iterator[Callable[..., Clust
     yield start
     for item in clusters:
         item.stop(at_once=True)
+
+
+@pytest.fixture(scope="module")
+def five_nodes(program: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """A cluster in which each range is on three of five nodes, with the keyspaces `hashed` and `split`."""
+    cluster = Cluster(program, tmp_path_factory.mktemp("five"), "--nodes", "5")
+    try:
+        cluster.run("keyspace", "create", "hashed", "--replication", "3", "--partitioning", "hash(6)")
+        cluster.run("keyspace", "create", "split", "--replication", "3", "--split", "by-hand")
+        cluster.run("range", "split", "routed/2", "--keyspace", "split")
+        yield cluster
+    finally:
+        cluster.stop(at_once=True)
+
+
+@pytest.fixture
+def relay() -> Iterator[Callable[..., str]]:
+    """Starts TCP load balancers, which call `on_request` for each request with a key under `routed/`."""
+    listeners: list[socket.socket] = []
+
+    def copy(source: socket.socket, sink: socket.socket, on_request: Callable[[], None]) -> None:
+        with contextlib.suppress(OSError), source:
+            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while data := source.recv(1 << 16):
+                if b"routed/" in data:
+                    on_request()
+                sink.sendall(data)
+            sink.shutdown(socket.SHUT_WR)
+
+    def accept(listener: socket.socket, targets: list[str], on_request: Callable[[], None]) -> None:
+        with contextlib.suppress(OSError):
+            for host, port in itertools.cycle(target.split(":") for target in targets):
+                inbound, outbound = listener.accept()[0], socket.create_connection((host, int(port)))
+                for arguments in [(inbound, outbound, on_request), (outbound, inbound, lambda: None)]:
+                    threading.Thread(target=copy, args=arguments, daemon=True).start()
+
+    def start(targets: list[str], on_request: Callable[[], None] = lambda: None) -> str:
+        listeners.append(socket.create_server(("127.0.0.1", 0)))
+        threading.Thread(target=accept, args=(listeners[-1], targets, on_request), daemon=True).start()
+        return f"127.0.0.1:{listeners[-1].getsockname()[1]}"
+
+    yield start
+    for listener in listeners:
+        listener.shutdown(socket.SHUT_RDWR)
+        listener.close()
 
 
 class MockNode:

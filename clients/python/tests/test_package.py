@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import quorate
-from quorate._proto import error_details_pb2, kv_pb2, watch_pb2
+from quorate._proto import error_details_pb2, kv_pb2, topology_pb2, watch_pb2
 
 PYTHON_DIR = Path(__file__).resolve().parents[1]
 ROOT = PYTHON_DIR.parents[1]
@@ -25,6 +25,7 @@ def test_generated_code_matches_the_proto_files(tmp_path):
         (ROOT / "proto" / "proto", "quorate/v1/kv.proto", kv_pb2),
         (ROOT / "proto" / "proto", "quorate/v1/watch.proto", watch_pb2),
         (PYTHON_DIR, "error_details.proto", error_details_pb2),
+        (PYTHON_DIR.parent, "topology.proto", topology_pb2),
     ]:
         out = tmp_path / "descriptors"
         assert protoc.main(["protoc", f"-I{directory}", f"--descriptor_set_out={out}", name]) == 0

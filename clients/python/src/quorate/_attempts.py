@@ -18,6 +18,7 @@ from ._errors import Effect, Fate, InvalidError, LostError, RequestId, ServerErr
 from ._failures import Failure
 from ._proto import kv_pb2 as kv
 from ._request_ids import Identity
+from ._routing import Attempt, Router
 
 TIMEOUT_MAX_SECONDS = 3600.0
 # The server's message size limit. It fits a value of the maximum size, its key and the other fields.
@@ -59,6 +60,7 @@ class SharedState:
 
     def __init__(self, endpoints: Endpoints) -> None:
         self.endpoints = endpoints
+        self.router = Router(endpoints)
         self.identity = Identity()
         # Keyspaces whose default level is an eventual one.
         self.eventual_keyspaces: set[str] = set()
@@ -84,7 +86,7 @@ class RetryState:
         self._timeout = check_timeout(timeout)
         self._started = clock()
         self._visited: set[int] = set()
-        self._index = 0
+        self._attempt: Attempt | None = None
         self._attempts = 0
         self._timeouts = 0
         self._id_changes = 0
@@ -104,11 +106,13 @@ class RetryState:
         left = self.left()
         if self._attempts and left < RETRY_SECONDS_MIN:
             self._raise_final_error()
-        self._index = self._pick()
-        self._visited.add(self._index)
+        is_eventual = getattr(self.request, "keyspace", None) in self._shared.eventual_keyspaces
+        self._attempt = self._shared.router.pick(self.request, is_eventual, self._visited)
+        index = self._attempt.index
+        self._visited.add(index)
         self._attempts += 1
         self._set_retry_age()
-        return self._index, max(0.001, min(left, ATTEMPT_SECONDS * 2 ** min(self._timeouts, 16)))
+        return index, max(0.001, min(left, ATTEMPT_SECONDS * 2 ** min(self._timeouts, 16)))
 
     def alternatives(self) -> list[int]:
         """The endpoints that the request has not been sent to yet."""
@@ -139,8 +143,11 @@ class RetryState:
             self._maybe_applied = False
         elif not needs_new_id:
             self._maybe_applied = self._maybe_applied or failure.effect != Effect.NONE
-        if delay is not None and (rejection is None or rejection.reason in _NODE_FAULTS):
-            endpoints.mark_failed(self._index)
+        if delay is not None and self._attempt is not None:
+            is_node_fault = rejection is None or rejection.reason in _NODE_FAULTS
+            self._shared.router.failed(self._attempt, is_node_fault=is_node_fault)
+            if is_node_fault:
+                endpoints.mark_failed(self._attempt.index)
         # An eventual request that runs out of time reports the replicas that it lacks.
         self._timeouts += failure.is_timeout or (
             rejection is not None and rejection.reason == "HOLDERS_MISSING"
@@ -164,33 +171,23 @@ class RetryState:
             self._raise_final_error(failure)
         return jittered(delay)
 
-    def succeeded(self, response: Any) -> None:
-        """Updates the shared state from a successful response."""
-        self._shared.endpoints.mark_healthy(self._index)
+    def succeeded(self, response: Any) -> Attempt | None:
+        """Updates the shared state from a successful response. Returns the attempt if the routes of its
+        keyspace should be refreshed.
+        """
+        assert self._attempt is not None
+        self._shared.endpoints.mark_healthy(self._attempt.index)
         receipt = response.receipt
         self._shared.identity.observe(receipt.revision)
         if "consistency" in self.request.DESCRIPTOR.fields_by_name and not self.request.consistency.rungs:
             keyspaces = self._shared.eventual_keyspaces
             change = keyspaces.add if receipt.level.level == kv.LEVEL_EVENTUAL else keyspaces.discard
             change(self.request.keyspace)
+        return self._attempt if self._shared.router.succeeded(self._attempt, receipt) else None
 
     def close(self) -> None:
         """Releases the request ID. No further attempts follow."""
         self._release_id()
-
-    def _pick(self) -> int:
-        """Picks an endpoint. The eventual store has no leaders, so it prefers the node that has this client's
-        writes.
-        """
-        endpoints, request = self._shared.endpoints, self.request
-        fields = request.DESCRIPTOR.fields_by_name
-        rungs = request.consistency.rungs if "consistency" in fields else ()
-        is_eventual = (
-            all(rung.level == kv.LEVEL_EVENTUAL for rung in rungs)
-            if rungs
-            else "keyspace" in fields and request.keyspace in self._shared.eventual_keyspaces
-        )
-        return endpoints.pick_sticky(self._visited) if is_eventual else endpoints.pick(self._visited)
 
     def _retry_delay(self, failure: Failure, has_untried: bool) -> float | None:
         """Returns the retry delay in seconds, or None if retrying cannot help."""

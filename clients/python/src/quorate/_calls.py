@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from ._proto import kv_pb2 as kv
+from ._proto import topology_pb2 as topology
 from ._proto import watch_pb2 as watch
 
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
@@ -23,5 +24,7 @@ CALLS: dict[type[Any], tuple[str, type[Any]]] = {
     kv.LeaseGrantRequest: ("/quorate.v1.Lease/Grant", kv.LeaseGrantResponse),
     kv.LeaseKeepAliveRequest: ("/quorate.v1.Lease/Renew", kv.LeaseKeepAliveResponse),
     kv.LeaseRevokeRequest: ("/quorate.v1.Lease/Revoke", kv.LeaseRevokeResponse),
+    topology.StatusRequest: ("/quorate.v1.Admin/Status", topology.StatusResponse),
+    topology.RangesRequest: ("/quorate.v1.Admin/Ranges", topology.RangesResponse),
     watch.WatchRequest: ("/quorate.v1.Watch/Watch", watch.WatchResponse),
 }

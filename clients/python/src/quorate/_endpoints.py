@@ -42,8 +42,8 @@ class Endpoints:
         return order[0]
 
     def pick_sticky(self, visited: set[int]) -> int:
-        """Picks the same endpoint for as long as it is healthy, so that in the eventual store a write sees
-        this client's earlier writes.
+        """Picks the home endpoint: the same for as long as it is healthy, so that in the eventual store a
+        write sees this client's earlier writes.
         """
         for index in self._from(self._sticky):
             if index not in visited and self._is_healthy(index):

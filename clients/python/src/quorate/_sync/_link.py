@@ -3,6 +3,8 @@
 
 from __future__ import annotations
 
+import contextlib
+from functools import partial
 from typing import Any, Callable
 
 import grpc
@@ -13,6 +15,8 @@ from .._errors import ClientError, RequestId
 from .._failures import Failure, frozen, read_failure
 from .._fork import Process, leak, this_process
 from .._options import Options
+from .._proto import topology_pb2 as topology
+from .._routing import REFRESH_TIMEOUT_SECONDS, Attempt
 from . import _io
 from ._liveness import Liveness
 
@@ -76,11 +80,38 @@ class Link:
                 except grpc.RpcError as error:
                     response = read_failure(error)
                 if not isinstance(response, Failure):
-                    retry.succeeded(response)
+                    if attempt := retry.succeeded(response):
+                        self._refresh_routes(attempt)
                     return response
                 _io.pause(retry.failed(response))
         finally:
             retry.close()
+
+    def _refresh_routes(self, attempt: Attempt) -> None:
+        """Fetches the keyspace's ranges and the endpoints' nodes in the background. Failures are ignored:
+        requests work without routes, and the refresh is repeated later.
+        """
+        transport, shared = self._state()
+        router, keyspace = shared.router, attempt.keyspace
+
+        def fetch(index: int, request: Any, record: Callable[[Any], None]) -> None:
+            def finish(call: Any) -> None:
+                if call.cancelled():
+                    return
+                error = call.exception()
+                if error is None:
+                    record(call.result())
+                elif isinstance(error, grpc.RpcError) and error.code() == grpc.StatusCode.PERMISSION_DENIED:
+                    router.stop_refreshes(keyspace)
+
+            # The client may have been closed meanwhile, which gRPC reports as a ValueError.
+            with contextlib.suppress(ClientError, ValueError):
+                transport.start(index, request, REFRESH_TIMEOUT_SECONDS).add_done_callback(finish)
+
+        ranges = topology.RangesRequest(keyspace=keyspace)
+        fetch(attempt.index, ranges, partial(router.record_ranges, keyspace))
+        for index in router.unidentified():
+            fetch(index, topology.StatusRequest(), partial(router.record_status, index))
 
     def _attempt(self, retry: RetryState) -> Any:
         """The response to one attempt, or a Failure if its endpoint is frozen. Raises grpc.RpcError."""
