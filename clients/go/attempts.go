@@ -30,6 +30,7 @@ const (
 // sharedState is shared by all clients that use the same connections.
 type sharedState struct {
 	endpoints *endpoints
+	router    router
 	identity  identity
 	// Keyspaces whose default level is an eventual one.
 	eventualKeyspaces sync.Map
@@ -48,7 +49,7 @@ type retryState struct {
 	started   time.Time
 	deadline  time.Time
 	visited   map[int]bool
-	index     int
+	to        destination
 	attempts  int
 	timeouts  int
 	idChanges int
@@ -83,18 +84,14 @@ func (r *retryState) begin() (int, time.Duration, error) {
 	if r.attempts > 0 && left < retryTimeMin {
 		return 0, 0, r.finalError(nil, context.DeadlineExceeded)
 	}
-	if r.isEventual() {
-		r.index = r.shared.endpoints.pickSticky(r.visited)
-	} else {
-		r.index = r.shared.endpoints.pick(r.visited)
-	}
-	r.visited[r.index] = true
+	r.to = r.shared.router.pick(r.shared.endpoints, r.request, r.isEventualByDefault(), r.visited)
+	r.visited[r.to.index] = true
 	r.attempts++
 	r.setRetryAge()
 	if hasIncrements(r.request) { // No attempt can follow one that times out.
-		return r.index, left, nil
+		return r.to.index, left, nil
 	}
-	return r.index, min(left, attemptTime<<min(r.timeouts, 16)), nil
+	return r.to.index, min(left, attemptTime<<min(r.timeouts, 16)), nil
 }
 
 // setRetryAge sends the age of a write that may have been applied, and zero for any other write.
@@ -128,8 +125,12 @@ func (r *retryState) failed(last *failure) (time.Duration, error) {
 	} else if !needsNewID {
 		r.maybeApplied = r.maybeApplied || last.effect() != EffectNone
 	}
-	if shouldRetry && (last.rejection == nil || isNodeFault(last.rejection)) {
-		endpoints.markFailed(r.index)
+	if shouldRetry {
+		isFault := last.rejection == nil || isNodeFault(last.rejection)
+		r.shared.router.failed(r.to, isFault)
+		if isFault {
+			endpoints.markFailed(r.to.index)
+		}
 	}
 	// An eventual request that runs out of time reports the replicas that it lacks.
 	if last.isTimeout || last.rejection != nil && last.rejection.Reason == "HOLDERS_MISSING" {
@@ -167,9 +168,9 @@ func (r *retryState) stopped(last *failure, cause error) error {
 	return r.finalError(last, cause)
 }
 
-// succeeded updates the shared state from a successful response.
-func (r *retryState) succeeded(receipt *pb.Receipt) {
-	r.shared.endpoints.markHealthy(r.index)
+// succeeded updates the shared state from a successful response, and reports whether to refresh routes.
+func (r *retryState) succeeded(receipt *pb.Receipt) bool {
+	r.shared.endpoints.markHealthy(r.to.index)
 	r.shared.identity.observe(receipt.GetRevision())
 	if request, ok := r.request.(leveledRequest); ok && len(request.GetConsistency().GetRungs()) == 0 {
 		if receipt.GetLevel().GetLevel() == pb.Level_LEVEL_EVENTUAL {
@@ -178,6 +179,7 @@ func (r *retryState) succeeded(receipt *pb.Receipt) {
 			r.shared.eventualKeyspaces.Delete(request.GetKeyspace())
 		}
 	}
+	return r.shared.router.succeeded(r.shared.endpoints, r.to, receipt, time.Now())
 }
 
 // close releases the request ID. No further attempts follow.
@@ -255,23 +257,13 @@ func (r *retryState) assignID() {
 	setRequestID(r.request, r.requestID)
 }
 
-// isEventual reports whether the request uses only the eventual store.
-func (r *retryState) isEventual() bool {
+// isEventualByDefault reports whether the default level of the request's keyspace is known to be eventual.
+func (r *retryState) isEventualByDefault() bool {
 	request, ok := r.request.(leveledRequest)
-	if !ok {
-		return false
+	if ok {
+		_, ok = r.shared.eventualKeyspaces.Load(request.GetKeyspace())
 	}
-	rungs := request.GetConsistency().GetRungs()
-	if len(rungs) == 0 {
-		_, isKnown := r.shared.eventualKeyspaces.Load(request.GetKeyspace())
-		return isKnown
-	}
-	for _, rung := range rungs {
-		if rung.Level != pb.Level_LEVEL_EVENTUAL {
-			return false
-		}
-	}
-	return true
+	return ok
 }
 
 type leveledRequest interface {

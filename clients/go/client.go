@@ -251,7 +251,9 @@ func run[Request proto.Message, Response interface{ GetReceipt() *pb.Receipt }](
 		endpoint := liveness{c.link, index, alternatives, probeDelay(time.Until(retry.deadline))}
 		response, failure := attempt(ctx, endpoint, timeout, request, call)
 		if failure == nil {
-			retry.succeeded(response.GetReceipt())
+			if retry.succeeded(response.GetReceipt()) {
+				c.link.refreshRoutes(retry.to)
+			}
 			c.remember(response.GetReceipt().GetSessionToken())
 			return response, nil
 		}

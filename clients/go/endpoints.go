@@ -37,8 +37,8 @@ func (e *endpoints) pick(visited map[int]bool) int {
 	return e.pickNext(visited)
 }
 
-// pickSticky selects the same endpoint for as long as it is healthy, so that in the leaderless eventual store a write
-// sees this client's earlier writes.
+// pickSticky selects the home endpoint: the same for as long as it is healthy, so that in the leaderless eventual store
+// a write sees this client's earlier writes.
 func (e *endpoints) pickSticky(visited map[int]bool) int {
 	e.mu.Lock()
 	defer e.mu.Unlock()

@@ -21,10 +21,11 @@ func TestGeneratedCodeMatchesTheProtoFiles(t *testing.T) {
 		t.Skip("protoc is not installed (Debian: protobuf-compiler)")
 	}
 	for _, generated := range []protoreflect.FileDescriptor{
-		pb.File_quorate_v1_kv_proto, pb.File_quorate_v1_lease_proto, pb.File_quorate_v1_watch_proto,
+		pb.File_quorate_v1_kv_proto, pb.File_quorate_v1_lease_proto, pb.File_quorate_v1_watch_proto, pb.File_topology_proto,
 	} {
 		out := filepath.Join(t.TempDir(), "descriptors")
-		text, err := exec.Command(protoc, "-I../../proto/proto", "--descriptor_set_out="+out, generated.Path()).CombinedOutput()
+		command := exec.Command(protoc, "-I../../proto/proto", "-I..", "--descriptor_set_out="+out, generated.Path())
+		text, err := command.CombinedOutput()
 		if err != nil {
 			t.Fatalf("%v: %s", err, text)
 		}
