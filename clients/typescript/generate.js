@@ -29,6 +29,7 @@ try {
     cpSync(join(here, "../../proto/proto/quorate/v1", name), join(quorate, name));
   }
   cpSync(join(here, "error_details.proto"), join(dir, "proto", "error_details.proto"));
+  cpSync(join(here, "../topology.proto"), join(dir, "proto", "topology.proto"));
   const out = join(here, "src", "proto");
   const plugin = { local: "protoc-gen-es", out, opt: ["target=ts", "import_extension=js"] };
   rmSync(out, { recursive: true, force: true });

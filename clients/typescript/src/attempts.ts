@@ -19,6 +19,7 @@ import {
   TxnRequestSchema,
 } from "./proto/quorate/v1/kv_pb.js";
 import { Identity } from "./request-ids.js";
+import { type Destination, Router } from "./routing.js";
 
 const TIMEOUT_MAX_MS = 3_600_000;
 /** The server's message size limit. It fits a value of the maximum size, its key and the other fields. */
@@ -58,8 +59,11 @@ export class SharedState {
   readonly identity = new Identity();
   /** Keyspaces whose default level is an eventual one. */
   readonly eventualKeyspaces = new Set<string>();
+  readonly router: Router;
 
-  constructor(readonly endpoints: Endpoints) {}
+  constructor(readonly endpoints: Endpoints) {
+    this.router = new Router(endpoints);
+  }
 }
 
 /** Fields that are common to most requests. */
@@ -75,7 +79,7 @@ export class RetryState {
   readonly #isWrite: boolean;
   readonly #started: number;
   readonly #visited = new Set<number>();
-  #index = 0;
+  #to!: Destination;
   #attempts = 0;
   #timeouts = 0;
   #idChanges = 0;
@@ -104,18 +108,20 @@ export class RetryState {
   begin(): { index: number; timeout: number } {
     const left = this.#left();
     if (this.#attempts > 0 && left < RETRY_MS_MIN) throw this.#error();
-    this.#index = this.#pick();
-    this.#visited.add(this.#index);
+    const isEventual = this.shared.eventualKeyspaces.has(this.#request.keyspace ?? "");
+    this.#to = this.shared.router.pick(this.#request, isEventual, this.#visited);
+    const { index } = this.#to;
+    this.#visited.add(index);
     this.#attempts++;
     if (this.#isWrite && this.#maybeApplied) this.#serialize();
     // No attempt can follow one that times out.
-    if (!this.isIdempotent) return { index: this.#index, timeout: Math.max(1, left) };
-    return { index: this.#index, timeout: Math.max(1, Math.min(left, ATTEMPT_MS * 2 ** Math.min(this.#timeouts, 16))) };
+    if (!this.isIdempotent) return { index, timeout: Math.max(1, left) };
+    return { index, timeout: Math.max(1, Math.min(left, ATTEMPT_MS * 2 ** Math.min(this.#timeouts, 16))) };
   }
 
   /** Returns the target of the current attempt. */
   target(): Target {
-    return { index: this.#index, alternatives: this.shared.endpoints.others(this.#visited), left: this.#left() };
+    return { index: this.#to.index, alternatives: this.shared.endpoints.others(this.#visited), left: this.#left() };
   }
 
   /**
@@ -134,8 +140,10 @@ export class RetryState {
     } else if (!needsNewId) {
       this.#maybeApplied ||= effectOf(failure) !== "none";
     }
-    if (delay !== undefined && (rejection === undefined || NODE_FAULTS.has(rejection.reason))) {
-      endpoints.markFailed(this.#index);
+    if (delay !== undefined) {
+      const isNodeFault = rejection === undefined || NODE_FAULTS.has(rejection.reason);
+      this.shared.router.failed(this.#to, isNodeFault);
+      if (isNodeFault) endpoints.markFailed(this.#to.index);
     }
     // An eventual request that runs out of time reports the replicas that it lacks.
     if (failure.isTimeout || rejection?.reason === "HOLDERS_MISSING") this.#timeouts++;
@@ -158,15 +166,17 @@ export class RetryState {
     return jittered(delay);
   }
 
-  /** Updates the shared state from a successful response. */
-  succeeded(receipt: Receipt | undefined): void {
-    this.shared.endpoints.markHealthy(this.#index);
-    if (receipt === undefined) return;
+  /** Updates the shared state from a successful response. Returns its destination if routes should be refreshed. */
+  succeeded(receipt: Receipt | undefined): Destination | undefined {
+    this.shared.endpoints.markHealthy(this.#to.index);
+    if (receipt === undefined) return undefined;
     this.shared.identity.observe(receipt.revision);
-    if (this.#request.consistency?.rungs.length) return;
-    const { eventualKeyspaces } = this.shared;
-    if (receipt.level?.level === Level.EVENTUAL) eventualKeyspaces.add(this.#request.keyspace ?? "");
-    else eventualKeyspaces.delete(this.#request.keyspace ?? "");
+    if (!this.#request.consistency?.rungs.length) {
+      const { eventualKeyspaces } = this.shared;
+      if (receipt.level?.level === Level.EVENTUAL) eventualKeyspaces.add(this.#request.keyspace ?? "");
+      else eventualKeyspaces.delete(this.#request.keyspace ?? "");
+    }
+    return this.shared.router.succeeded(this.#to, receipt) ? this.#to : undefined;
   }
 
   /** Returns the error for an aborted request. `failure` is the result of the interrupted attempt. */
@@ -208,17 +218,6 @@ export class RetryState {
       this.close();
       throw invalid("request", `${this.bytes.length} bytes; allowed: ${MESSAGE_MAX_BYTES}`);
     }
-  }
-
-  /** Picks an endpoint. The eventual store has no leaders, so it prefers the node that has this client's writes. */
-  #pick(): number {
-    const rungs = this.#request.consistency?.rungs ?? [];
-    const isEventual =
-      rungs.length > 0
-        ? rungs.every((rung) => rung.level === Level.EVENTUAL)
-        : this.shared.eventualKeyspaces.has(this.#request.keyspace ?? "");
-    const { endpoints } = this.shared;
-    return isEventual ? endpoints.pickSticky(this.#visited) : endpoints.pick(this.#visited);
   }
 
   /** Returns the retry delay in milliseconds, or undefined if retrying cannot help. */

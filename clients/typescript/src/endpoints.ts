@@ -34,8 +34,8 @@ export class Endpoints {
   }
 
   /**
-   * Picks the same endpoint for as long as it is healthy, so that in the eventual store a write sees this client's
-   * earlier writes.
+   * Picks the home endpoint: the same for as long as it is healthy, so that in the eventual store a write sees this
+   * client's earlier writes.
    */
   pickSticky(visited: ReadonlySet<number>): number {
     const found = this.#from(this.#sticky).find((index) => !visited.has(index) && this.#isHealthy(index));

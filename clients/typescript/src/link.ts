@@ -6,17 +6,22 @@ import {
   type DescMethodUnary,
   type MessageInitShape,
   type MessageShape,
+  toBinary,
 } from "@bufbuild/protobuf";
-import type { ServiceError } from "@grpc/grpc-js";
+import { type ServiceError, status } from "@grpc/grpc-js";
 import { RetryState, SharedState } from "./attempts.js";
 import { Endpoints } from "./endpoints.js";
 import { type Failure, readFailure } from "./failures.js";
 import { FROZEN, Liveness } from "./liveness.js";
 import type { Settings } from "./options.js";
 import type { Receipt } from "./proto/quorate/v1/kv_pb.js";
+import { RangesRequestSchema, RangesResponseSchema, StatusResponseSchema } from "./proto/topology_pb.js";
+import { REFRESH_TIMEOUT_MS } from "./routing.js";
 import { Transport } from "./transport.js";
 
 export type RpcResponse<O extends DescMessage> = MessageShape<O> & { receipt?: Receipt };
+
+const ADMIN = { typeName: "quorate.v1.Admin" };
 
 export class Link {
   readonly transport: Transport;
@@ -38,7 +43,8 @@ export class Link {
       while (!this.transport.isEnded(signal)) {
         const result = await this.#attempt(method, retry, signal);
         if ("response" in result) {
-          retry.succeeded(result.response.receipt);
+          const to = retry.succeeded(result.response.receipt);
+          if (to?.keyspace !== undefined) this.#refreshRoutes(to.keyspace, to.index);
           return result.response;
         }
         if (this.transport.isEnded(signal)) throw retry.abortError(signal, result);
@@ -48,6 +54,27 @@ export class Link {
       throw retry.abortError(signal);
     } finally {
       retry.close();
+    }
+  }
+
+  /**
+   * Fetches the keyspace's ranges and the endpoints' nodes in the background. Failures are ignored: requests work
+   * without routes, and the refresh is repeated later.
+   */
+  #refreshRoutes(keyspace: string, from: number): void {
+    const { router } = this.shared;
+    const fetch = async <O extends DescMessage>(index: number, name: string, request: Uint8Array, output: O) =>
+      await this.transport.call(index, { parent: ADMIN, name, output }, request, REFRESH_TIMEOUT_MS).response;
+    const request = toBinary(RangesRequestSchema, create(RangesRequestSchema, { keyspace }));
+    fetch(from, "Ranges", request, RangesResponseSchema).then(
+      (response) => router.recordRanges(keyspace, response),
+      (error: ServiceError) => error.code === status.PERMISSION_DENIED && router.stopRefreshes(keyspace),
+    );
+    for (const index of router.unidentified()) {
+      fetch(index, "Status", new Uint8Array(), StatusResponseSchema).then(
+        (response) => router.recordStatus(index, response),
+        () => {},
+      );
     }
   }
 

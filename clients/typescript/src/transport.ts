@@ -1,5 +1,5 @@
 // The gRPC transport. The retry policy is in attempts.ts.
-import { type DescMessage, type DescMethod, fromBinary, type MessageShape } from "@bufbuild/protobuf";
+import { type DescMessage, fromBinary, type MessageShape } from "@bufbuild/protobuf";
 import { ChannelCredentials, Client, type ClientReadableStream, connectivityState, status } from "@grpc/grpc-js";
 import { MESSAGE_MAX_BYTES } from "./attempts.js";
 import { abortError } from "./errors.js";
@@ -22,6 +22,13 @@ const CHANNEL_OPTIONS = {
 const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
 const NO_RESPONSE_CODES = new Set([status.UNAVAILABLE, status.DEADLINE_EXCEEDED, status.CANCELLED]);
 
+/** The part of a method's descriptor that a call needs. */
+interface Method<O extends DescMessage> {
+  parent: { typeName: string };
+  name: string;
+  output: O;
+}
+
 /** A client's gRPC channels, opened lazily. */
 export class Transport {
   readonly #clients = new Map<number, { client: Client; credentials?: ChannelCredentials }>();
@@ -38,7 +45,7 @@ export class Transport {
   /** Sends a request to an endpoint. Rejects with gRPC's ServiceError, also once the call has been cancelled. */
   call<O extends DescMessage>(
     index: number,
-    method: DescMethod & { output: O },
+    method: Method<O>,
     request: Uint8Array,
     timeout: number,
     signal?: AbortSignal,
@@ -77,7 +84,7 @@ export class Transport {
   /** Opens a server stream. */
   stream<O extends DescMessage>(
     index: number,
-    method: DescMethod & { output: O },
+    method: Method<O>,
     request: Uint8Array,
   ): ClientReadableStream<MessageShape<O>> {
     const call = this.#client(index).makeServerStreamRequest(
@@ -117,7 +124,7 @@ export class Transport {
   }
 }
 
-function pathOf(method: DescMethod): string {
+function pathOf(method: Method<DescMessage>): string {
   return `/${method.parent.typeName}/${method.name}`;
 }
 

@@ -8,6 +8,7 @@ import { file_error_details } from "../src/proto/error_details_pb.js";
 import { file_quorate_v1_kv } from "../src/proto/quorate/v1/kv_pb.js";
 import { file_quorate_v1_lease } from "../src/proto/quorate/v1/lease_pb.js";
 import { file_quorate_v1_watch } from "../src/proto/quorate/v1/watch_pb.js";
+import { file_topology } from "../src/proto/topology_pb.js";
 
 /** Describes a .proto file with one line per field, enum value and method. */
 function linesOf(part: protobuf.ReflectionObject): string[] {
@@ -67,9 +68,10 @@ test("generated code matches the proto files", () => {
   const dir = fileURLToPath(new URL("../../../../proto/proto/", import.meta.url));
   root.resolvePath = (_, path) => (path.startsWith("quorate/") ? dir + path : path);
   const own = fileURLToPath(new URL("../../error_details.proto", import.meta.url));
+  const topology = fileURLToPath(new URL("../../../topology.proto", import.meta.url));
   const names = ["kv", "lease", "watch"].map((item) => `quorate/v1/${item}.proto`);
-  root.loadSync([...names, own], { keepCase: true }).resolveAll();
-  const files = [file_quorate_v1_kv, file_quorate_v1_lease, file_quorate_v1_watch, file_error_details];
+  root.loadSync([...names, own, topology], { keepCase: true }).resolveAll();
+  const files = [file_quorate_v1_kv, file_quorate_v1_lease, file_quorate_v1_watch, file_error_details, file_topology];
   const generated = files.flatMap(linesOfFile);
   assert.ok(generated.length > 300, `${generated.length} lines`);
   assert.deepEqual(generated.sort(), linesOf(root).sort(), "run `npm run generate`");
