@@ -1,15 +1,34 @@
-"""Tests the arithmetic of the table and the plot, without clusters."""
+"""Tests the order of turns, and the arithmetic of the table and the plot, without clusters."""
 
+from contextlib import nullcontext
+from dataclasses import fields
+from itertools import pairwise
 from xml.etree import ElementTree
 
 import pytest
 
+from harness.cassandra import configuration
 from harness.etcd import parse_rate
-from harness.load import paired_ratio
 from harness.processes import BenchmarkError
 from report import plot, ycsb
-from report.table import BASELINE, CURRENT, ETCD, Round, Row, lines, median_interval
+from report.groups import GROUPS, SETS, select
+from report.measurements import lag_p99
+from report.rounds import Group, Run, schedule
+from report.settings import Settings
+from report.table import (
+    BASELINE,
+    CASSANDRA,
+    CURRENT,
+    ETCD,
+    Figures,
+    Round,
+    Row,
+    headline,
+    lines,
+    median_interval,
+)
 
+SETTINGS = Settings(**{field.name: field.type() for field in fields(Settings) if callable(field.type)})
 ROUNDS: list[Round] = [
     {CURRENT: {"a": 10, "b": 5}, BASELINE: {"a": 1, "b": 1, "errors": 7}},
     {CURRENT: {"a": 20, "b": 5}, BASELINE: {"a": 10, "b": 10}},
@@ -57,7 +76,57 @@ def test_higher_figures_are_plotted_higher_and_further_right() -> None:
     assert plot.PANEL_TOP <= min(ys) <= ys[1] < ys[0] <= max(ys) <= plot.PANEL_BOTTOM
 
 
-def test_a_paired_ratio_cancels_drift() -> None:
-    assert paired_ratio([2, 200], [1, 100]) == "2.00x ±0.00"
-    assert paired_ratio([1, 4], [2, 2]) == "1.00x ±0.69"
-    assert paired_ratio([3], [2]) == "1.50x"
+def test_a_headline_row_must_keep_most_of_the_baseline() -> None:
+    _, kept = headline("row", "a")
+    goals = [kept.goal([{CURRENT: {"a": rate}, BASELINE: {"a": 100}}]) for rate in (95, 94)]
+    assert goals == ["at least 0.95x: met", "at least 0.95x: **missed**"]
+
+
+def test_a_ratio_is_omitted_if_its_divisor_was_not_measured() -> None:
+    turns: list[Round] = [{CURRENT: {"a": 6}, CASSANDRA: {"b": 1}}, {CURRENT: {"a": 6}, CASSANDRA: {"a": 3}}]
+    rows = [Row("rate", "a"), Row("ratio", "a", per_store=CASSANDRA)]
+    assert list(lines(rows, turns, [CURRENT, CASSANDRA])) == [
+        "| rate | 6.00 |  | 3.00 |  |",
+        "| ratio | 2.00x |  |  |  |",
+    ]
+
+
+def test_stores_run_each_step_together_and_in_alternating_order() -> None:
+    prepared = {store: dict.fromkeys("12", Figures) for store in "ab"}
+    orders = [" ".join(map("".join, schedule(prepared, turn))) for turn in (0, 1)]
+    assert orders == ["1a 1b 2b 2a", "1b 1a 2a 2b"]
+
+
+def test_a_failed_step_keeps_the_other_figures_of_its_turn() -> None:
+    def fail() -> Figures:
+        raise BenchmarkError("planted")
+
+    steps = {"a": lambda: {"a": 1.0, "errors": 2.0}, "b": fail, "c": lambda: {"c": 3.0, "errors": 4.0}}
+    run = Run("test", Group(lambda *_: nullcontext(steps), [], turns=2), {CURRENT: ""}, SETTINGS)
+    run.round()
+    assert (run.turns, run.failures) == ([{CURRENT: {"a": 1, "c": 3, "errors": 6}}] * 2, 2)
+
+
+def test_a_set_selects_each_of_its_groups_once() -> None:
+    assert select(["ycsb", "headline", "tls"]) == ["ycsb", "puts", "etcd", "transfer", "tls"]
+    assert len(select(SETS)) == sum(map(len, SETS.values()))
+    assert not SETS.keys() & GROUPS.keys()
+
+
+def test_rows_name_only_existing_settings_and_measured_stores() -> None:
+    for group in GROUPS.values():
+        for row in group.rows:
+            assert row.title.format_map(vars(SETTINGS))
+            assert row.per_store in (None, *group.stores)
+
+
+def test_the_lag_is_the_bucket_that_holds_the_p99_of_all_nodes() -> None:
+    nodes = [{"0.1": 90, "0.5": 90, "+Inf": 90}, {"0.1": 8, "0.5": 9, "+Inf": 10}]
+    name = 'quorate_absorption_lag_seconds_bucket{{le="{}"}}'
+    assert lag_p99((name.format(bound), total) for node in nodes for bound, total in node.items()) == 0.5
+
+
+def test_cassandra_nodes_share_the_ring_evenly() -> None:
+    tokens = [int(str(configuration(node, 7, 9, True)["initial_token"])) for node in range(3)]
+    assert tokens[0] == -(2**63)
+    assert {after - before for before, after in pairwise(tokens)} == {2**64 // 3}

@@ -1,263 +1,131 @@
-//! Compares Quorate with another store in one run, on the same machine with the same load generator.
+//! Runs one load against the given endpoints of etcd or Cassandra, and prints the result as JSON.
 //!
-//! Started by the script `run`, which builds both stores. The load generator is that of `quorate
-//! bench`.
+//! The generator, the options and the output are those of `quorate bench`. `bench/speed/goals.py` starts
+//! the stores and compares them.
 
-mod against_cassandra;
-mod against_etcd;
-mod against_etcd_api;
 mod cassandra;
-mod cell;
-mod channel;
-mod cluster;
-mod counted;
-mod empty;
-mod error;
 mod etcd;
-mod etcd_api;
-mod measure;
-mod process;
-mod range_memory;
-mod store;
-mod table;
 
 use std::error::Error;
-use std::io::Write;
-use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Parser, Subcommand};
-use tokio::signal::unix::{SignalKind, signal};
+use clap::{Args, Parser};
+use quorate_bench::{Distribution, LoadOptions, Target, Workload};
+use quorate_types::{chain, parse_duration};
+use serde_json::{Value, json};
 
-use crate::cassandra::{Cassandra, CassandraOptions};
-use crate::cell::{Ack, Cell};
-use crate::cluster::{Plane, Quorate};
-use crate::error::CompareError;
-use crate::etcd::Etcd;
-use crate::measure::{Extent, Run, fresh_folder, measure_cells, measure_memory};
-use crate::store::Store;
-
-/// JIT warm-up for Java. Both stores run every load for this long before it is measured.
-const HEATING: Duration = Duration::from_secs(4);
+use crate::cassandra::CassandraTarget;
+use crate::etcd::{EtcdTarget, ReadMethod, WatchTarget};
 
 /// The server's allocator, so that the generator is not the bottleneck.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Measures Quorate and another store in turn and prints a table of ratios.
+/// Runs one load against etcd or Cassandra, and prints the result as JSON
 #[derive(Parser, Debug)]
-struct Args {
-    #[command(subcommand)]
-    other: Other,
-    /// The quorate binary
-    #[arg(long, value_name = "FILE", global = true, default_value = "quorate")]
-    quorate: PathBuf,
-    /// An empty directory on the disk to measure
-    #[arg(long, value_name = "DIR", global = true, default_value = ".")]
-    dir: PathBuf,
-    /// Runs per store; the table shows medians [default: 3; quick: 1]
-    #[arg(long, value_name = "N", global = true)]
-    runs: Option<usize>,
-    /// Measured seconds per cell [default: 10; quick: 3]
-    #[arg(long, value_name = "S", global = true)]
-    seconds: Option<u64>,
-    /// Keys to store for the memory measurement; 0 skips it [default: 1000000; quick: 100000]
-    #[arg(long, value_name = "N", global = true)]
-    keys: Option<u64>,
-    /// Measure only this store; the table then has no ratios
-    #[arg(long, value_name = "STORE", global = true, value_parser = ["etcd", "quorate"])]
-    only: Option<String>,
-    /// Do one short run
-    #[arg(long, global = true)]
-    quick: bool,
+enum Command {
+    /// Send puts and gets through etcd's API, at `linearizable` or `stale`
+    Etcd(LoadArgs),
+    /// Measure the time from a put through etcd's API to its watch event on another node
+    EtcdWatch(LoadArgs),
+    /// Read all keys once through etcd's API, and print their number
+    EtcdReadAll {
+        /// The node to read from, as HOST:PORT
+        endpoint: String,
+        /// The calls to read with
+        method: ReadMethod,
+    },
+    /// Send puts and gets to the table `bench.kv` of Cassandra, at `eventual:one` or `eventual:quorum`
+    Cassandra(LoadArgs),
 }
 
-/// The store to compare Quorate with.
-#[derive(Subcommand, Debug)]
-enum Other {
-    /// Compare the strong path with etcd
-    Etcd {
-        /// The etcd binary
-        #[arg(long, value_name = "FILE")]
-        etcd: PathBuf,
-    },
-    /// Run the same etcd client against both stores
-    EtcdApi {
-        /// The etcd binary
-        #[arg(long, value_name = "FILE")]
-        etcd: PathBuf,
-    },
-    /// Compare the eventual path with Cassandra
-    Cassandra {
-        /// The directory with Cassandra's jars
-        #[arg(long, value_name = "DIR")]
-        jars: PathBuf,
-        /// Heap size per Cassandra node, in MiB
-        #[arg(long, value_name = "MIB", default_value_t = 2048)]
-        heap_mib: u32,
-    },
-}
-
-impl Args {
-    fn measures(&self, store: &str) -> bool {
-        self.only.as_deref().is_none_or(|only| only == store)
-    }
-
-    fn runs(&self) -> usize {
-        self.runs.unwrap_or(if self.quick { 1 } else { 3 })
-    }
-
-    fn extent(&self) -> Extent {
-        let seconds = self.seconds.unwrap_or(if self.quick { 3 } else { 10 });
-        let reads_all = matches!(self.other, Other::EtcdApi { .. });
-        let keys = match self.quick || reads_all {
-            true => 100_000,
-            false => 1_000_000,
-        };
-        Extent {
-            duration: Duration::from_secs(seconds),
-            heating: match self.other {
-                Other::Etcd { .. } | Other::EtcdApi { .. } => Duration::ZERO,
-                Other::Cassandra { .. } => HEATING,
-            },
-            memory_keys: self.keys.unwrap_or(keys),
-            reads_all,
-        }
-    }
+#[derive(Args, Debug)]
+struct LoadArgs {
+    /// Nodes to connect to
+    #[arg(
+        long,
+        value_name = "HOST:PORT,…",
+        value_delimiter = ',',
+        required = true
+    )]
+    endpoints: Vec<String>,
+    /// Workload: put, get, or mixed:SHARE_OF_GETS
+    #[arg(long)]
+    workload: Workload,
+    /// The Quorate level whose equivalent to use
+    #[arg(long, default_value = "linearizable")]
+    level: String,
+    /// Number of clients, each with its own connections
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+    clients: u16,
+    /// In-flight requests per client
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+    depth: u16,
+    /// Value size in bytes
+    #[arg(long, default_value_t = 256)]
+    value_bytes: usize,
+    /// Number of distinct keys
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
+    keys: u64,
+    /// Duration of the measurement
+    #[arg(long, default_value = "10s", value_parser = parse_duration)]
+    duration: Duration,
+    /// Warm-up time before the measurement starts
+    #[arg(long, default_value = "1s", value_parser = parse_duration)]
+    warmup: Duration,
+    /// Whether to write all keys first
+    #[arg(long, default_value = "never", value_parser = ["always", "never"])]
+    load: String,
 }
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let result = tokio::select! {
-        result = compare(Args::parse()) => result,
-        stopped = told_to_stop() => stopped,
-    };
-    match result {
-        Ok(text) => {
-            // Ignore write errors: the terminal may be closed.
-            let _ = std::io::stdout().lock().write_all(text.as_bytes());
+    match execute(Command::parse()).await {
+        Ok(result) => {
+            println!("{result}");
             ExitCode::SUCCESS
         }
         Err(error) => {
-            let mut text = error.to_string();
-            let mut cause = error.source();
-            while let Some(error) = cause {
-                text = format!("{text}: {error}");
-                cause = error.source();
-            }
-            // As above.
-            let _ = writeln!(std::io::stderr().lock(), "side-by-side: {text}");
+            eprintln!("error: {}", chain(&*error));
             ExitCode::FAILURE
         }
     }
 }
 
-/// A signal drops the comparison, which kills the processes that it started.
-async fn told_to_stop() -> Result<String, CompareError> {
-    let listen = |kind| signal(kind).map_err(CompareError::io("listen for signals"));
-    let mut interrupt = listen(SignalKind::interrupt())?;
-    let mut terminate = listen(SignalKind::terminate())?;
-    tokio::select! {
-        _ = interrupt.recv() => (),
-        _ = terminate.recv() => (),
-    }
-    Err(CompareError::Stopped)
-}
-
-async fn compare(args: Args) -> Result<String, CompareError> {
-    match &args.other {
-        Other::Etcd { etcd } => compare_with_etcd(&args, etcd).await,
-        Other::EtcdApi { etcd } => compare_by_etcd_api(&args, etcd).await,
-        Other::Cassandra { jars, heap_mib } => compare_with_cassandra(&args, jars, *heap_mib).await,
-    }
-}
-
-async fn compare_with_etcd(args: &Args, program: &Path) -> Result<String, CompareError> {
-    let cells = [against_etcd::etcd_cells(), against_etcd::quorate_cells()];
-    let (etcd, quorate) = run_beside_etcd(args, program, Plane::Strong, &cells).await?;
-    let keys = args.extent().memory_keys;
-    Ok(against_etcd::render(&etcd, &quorate, keys))
-}
-
-async fn compare_by_etcd_api(args: &Args, program: &Path) -> Result<String, CompareError> {
-    let cells = [against_etcd_api::cells(), against_etcd_api::cells()];
-    let (etcd, quorate) = run_beside_etcd(args, program, Plane::Etcd, &cells).await?;
-    let keys = args.extent().memory_keys;
-    Ok(against_etcd_api::render(&etcd, &quorate, keys))
-}
-
-/// Runs etcd and Quorate alternately.
-async fn run_beside_etcd(
-    args: &Args,
-    program: &Path,
-    plane: Plane,
-    [etcd_cells, quorate_cells]: &[Vec<Cell>; 2],
-) -> Result<(Vec<Run>, Vec<Run>), CompareError> {
-    let start_etcd = async |folder: PathBuf| Etcd::start(program, &folder).await;
-    let start_quorate = async |folder: PathBuf| Quorate::start(&args.quorate, plane, &folder).await;
-    let (mut etcd, mut quorate) = (Vec::new(), Vec::new());
-    for number in 0..args.runs() {
-        let name = format!("{}-{number}", Etcd::NAME);
-        if args.measures("etcd") {
-            etcd.push(run(args, &name, etcd_cells, start_etcd).await?);
+async fn execute(command: Command) -> Result<Value, Box<dyn Error>> {
+    match command {
+        Command::Etcd(args) => measure(EtcdTarget::new(&args.endpoints, &args.level)?, args).await,
+        Command::EtcdWatch(args) if args.depth > 1 || args.load == "always" => {
+            Err("invalid options: `etcd-watch` has one request in flight per client".into())
         }
-        let name = format!("{}-{number}", Quorate::NAME);
-        if args.measures("quorate") {
-            quorate.push(run(args, &name, quorate_cells, start_quorate).await?);
+        Command::EtcdWatch(args) => measure(WatchTarget(args.endpoints.clone()), args).await,
+        Command::EtcdReadAll { endpoint, method } => {
+            Ok(json!({"rows": etcd::read_all(&endpoint, method).await?}))
+        }
+        Command::Cassandra(args) => {
+            let target = CassandraTarget::create(&args.endpoints, &args.level).await?;
+            measure(target, args).await
         }
     }
-    Ok((etcd, quorate))
 }
 
-async fn compare_with_cassandra(
-    args: &Args,
-    jars: &Path,
-    heap_mib: u32,
-) -> Result<String, CompareError> {
-    let start_quorate =
-        async |folder: PathBuf| Quorate::start(&args.quorate, Plane::Eventual, &folder).await;
-    let (mut cassandra, mut quorate) = (Vec::new(), Vec::new());
-    for number in 0..args.runs() {
-        let mut both = Run::default();
-        for ack in [Ack::Disk, Ack::Memory] {
-            let options = CassandraOptions {
-                jars: jars.to_owned(),
-                heap_mib,
-                ack,
-            };
-            let start = async |folder: PathBuf| Cassandra::start(&options, &folder).await;
-            let name = format!("{}-{number}-{ack}", Cassandra::NAME);
-            both.add(run(args, &name, &against_cassandra::cells(ack), start).await?);
-        }
-        cassandra.push(both);
-        let name = format!("{}-{number}", Quorate::NAME);
-        quorate.push(run(args, &name, &against_cassandra::all_cells(), start_quorate).await?);
-    }
-    let keys = args.extent().memory_keys;
-    Ok(format!(
-        "Heap per Cassandra node: {heap_mib} MiB\n\n{}",
-        against_cassandra::render(&cassandra, &quorate, keys)
-    ))
-}
-
-/// Measures one store's cells and memory, each on a fresh cluster.
-async fn run<S: Store>(
-    args: &Args,
-    name: &str,
-    cells: &[Cell],
-    start: impl AsyncFn(PathBuf) -> Result<S, CompareError>,
-) -> Result<Run, CompareError> {
-    let extent = args.extent();
-    let folder = fresh_folder(&args.dir, &format!("{name}-load"))?;
-    let samples = measure_cells(start(folder).await?, cells, extent).await?;
-    let mut both = Run {
-        samples,
-        ..Run::default()
+async fn measure(target: impl Target, args: LoadArgs) -> Result<Value, Box<dyn Error>> {
+    let options = LoadOptions {
+        workload: args.workload,
+        clients: args.clients.into(),
+        depth: args.depth.into(),
+        value_bytes: args.value_bytes,
+        keys: args.keys,
+        distribution: Distribution::Uniform,
+        scan_rows: 1,
+        duration: args.duration,
+        warmup: args.warmup,
+        rate: None,
+        seed: 1,
     };
-    if extent.memory_keys > 0 {
-        let folder = fresh_folder(&args.dir, &format!("{name}-memory"))?;
-        both.add(measure_memory(start(folder).await?, extent).await?);
+    if args.load == "always" {
+        quorate_bench::preload(&target, &options, |_| ()).await?;
     }
-    Ok(both)
+    Ok(quorate_bench::run(&target, &options).await?.json())
 }

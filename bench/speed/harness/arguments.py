@@ -33,11 +33,3 @@ def script_parser(description: str | None) -> argparse.ArgumentParser:
     )
     parser.add_argument("binary", type=executable)
     return parser
-
-
-def rounds_parser(description: str | None, *, seconds: float, rounds: int) -> argparse.ArgumentParser:
-    """Returns a parser that also takes `--seconds` and `--rounds`, with these defaults."""
-    parser = script_parser(description)
-    parser.add_argument("--seconds", type=duration, default=seconds, help="duration of each measurement")
-    parser.add_argument("--rounds", type=count, default=rounds, help="repetitions of each measurement")
-    return parser

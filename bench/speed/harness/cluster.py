@@ -1,4 +1,4 @@
-"""A temporary three-node Quorate cluster on free loopback ports."""
+"""A temporary Quorate cluster on free loopback ports."""
 
 import json
 import subprocess
@@ -38,6 +38,10 @@ class Cluster:
     etcd_endpoints: list[str]
     certs_dir: str | None
 
+    @property
+    def pids(self) -> list[int]:
+        return [node.pid for node in self.nodes]
+
     def command(self, *arguments: str, keyspace: str = "default", output: str = "json") -> list[str]:
         """Returns the command line that runs `arguments` against this cluster."""
         endpoints = ",".join(node.endpoint for node in self.nodes)
@@ -48,6 +52,10 @@ class Cluster:
     def run(self, *arguments: str, keyspace: str = "default") -> str:
         """Runs a command and returns its JSON output as text."""
         return output_of(self.command(*arguments, keyspace=keyspace))
+
+    def bench(self, arguments: Sequence[str], keyspace: str) -> str:
+        """Runs `quorate bench`."""
+        return self.run("bench", *arguments, keyspace=keyspace)
 
     def start(self, *arguments: str, keyspace: str = "default") -> subprocess.Popen[bytes]:
         """Starts a command whose JSON output goes to a pipe."""
@@ -74,7 +82,7 @@ class Cluster:
 
     def cpu_seconds(self) -> float:
         """Returns the total CPU time of the nodes."""
-        return sum(cpu_seconds(node.pid) for node in self.nodes)
+        return sum(map(cpu_seconds, self.pids))
 
     def metrics(self) -> Iterator[tuple[str, float]]:
         """Yields the metric samples of all nodes: name with labels, and value."""
@@ -85,6 +93,15 @@ class Cluster:
                 if line and not line.startswith("#"):
                     name, _, value = line.rpartition(" ")
                     yield name, float(value)
+
+    def overlay_rows(self) -> float:
+        """Returns the size of the largest overlay: the eventual writes that a replica has outside its log."""
+        sizes = (value for name, value in self.metrics() if name.startswith("quorate_overlay_rows"))
+        return max(sizes, default=0)
+
+    def wait_for_absorption(self) -> float:
+        """Returns the seconds until the logs have all eventual writes."""
+        return wait_until("absorption", lambda: self.overlay_rows() == 0, 300)
 
 
 @contextmanager

@@ -11,17 +11,13 @@ from dataclasses import dataclass
 from ports import free_ports
 
 from harness.cluster import LOCAL_HTTP
-from harness.processes import BenchmarkError, background, output_of, wait_until
+from harness.processes import BenchmarkError, background, wait_until
 
 NODES = 3
 CLIENTS = 64
 CONNECTIONS = 8
 VALUE_BYTES = 256
-# The tool takes a number of requests, not a duration. This is the rate that converts one to the other.
-REQUESTS_PER_SECOND = 10_000
 READ_KEY = "read"
-PUTS = ["put", "--key-size=16", f"--val-size={VALUE_BYTES}", "--key-space-size=10000"]
-READS = ["range", READ_KEY, "--consistency=l"]
 
 
 @dataclass(frozen=True)
@@ -51,11 +47,14 @@ def local_etcd(binary: str) -> Iterator[Servers]:
             pids.append(process.pid)
             # A graceful stop would wait for seconds to hand over leadership.
             stack.callback(process.kill)
-        yield Servers(endpoints, pids)
+        yield prepare(Servers(endpoints, pids))
 
 
-def prepare(endpoints: Sequence[str]) -> None:
-    """Waits until every endpoint has accepted a put of the key that `READS` reads."""
+def prepare(servers: Servers) -> Servers:
+    """Waits until every endpoint has accepted a put of `READ_KEY`, and returns them with the leader first.
+
+    A single client then calls the fastest node of each store.
+    """
     fields = {"key": READ_KEY.encode(), "value": bytes(VALUE_BYTES)}
     body = json.dumps({name: base64.b64encode(data).decode() for name, data in fields.items()})
 
@@ -66,17 +65,13 @@ def prepare(endpoints: Sequence[str]) -> None:
             return False
         return True
 
-    wait_until("etcd's API to accept a put", lambda: all(map(put, endpoints)), 30)
+    def is_follower(endpoint: str) -> bool:
+        with LOCAL_HTTP.open(f"http://{endpoint}/v3/maintenance/status", b"{}", timeout=5) as response:
+            status = json.load(response)
+        return bool(status.get("leader") != status["header"]["member_id"])
 
-
-def requests_for(seconds: float) -> int:
-    """Returns a number of requests that takes roughly this long."""
-    return round(seconds * REQUESTS_PER_SECOND)
-
-
-def benchmark(tool: str, endpoints: Sequence[str], workload: Sequence[str], requests: int) -> float:
-    """Runs one of the workloads above, and returns the requests per second."""
-    return parse_rate(output_of(tool_command(tool, endpoints, [*workload, f"--total={requests}"])))
+    wait_until("etcd's API to accept a put", lambda: all(map(put, servers.endpoints)), 30)
+    return Servers(sorted(servers.endpoints, key=is_follower), servers.pids)
 
 
 def tool_command(

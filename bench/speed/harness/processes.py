@@ -57,6 +57,11 @@ def memory_bytes(pid: int, *, peak: bool = False) -> int:
     return _counter(f"/proc/{pid}/status", "VmHWM" if peak else "VmRSS") * 1024
 
 
+def reset_peak_memory(pid: int) -> None:
+    """Lowers a process's peak memory to its current usage."""
+    Path(f"/proc/{pid}/clear_refs").write_text("5")
+
+
 def written_bytes(pid: int) -> int:
     """Returns the bytes that a process has written to block devices."""
     return _counter(f"/proc/{pid}/io", "write_bytes")

@@ -1,13 +1,15 @@
-"""Lists, and further loads of etcd's benchmark. The stores stay up and take turns."""
+"""The loads of etcd's benchmark, including lists. The stores stay up and take turns."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 
 from harness import etcd
 from harness.processes import BenchmarkError, background, cpu_seconds, output_of
+from report.rounds import Steps
 from report.settings import Settings
-from report.table import ETCD, Figures, Row
+from report.table import ETCD, Figures, Row, headline
 
 LIST_VALUE = "--val-size=4096"
 # More clients would exceed the timeout of a store that scans all keys for every request.
@@ -26,8 +28,14 @@ class Load:
     # The units that the tool counts for each request.
     units: int = 1
     has_writer: bool = False
+    # The goal, relative to etcd.
+    at_least: float | None = 1.5
 
 
+HEADLINE = [
+    Load("linearizable reads", f"range {etcd.READ_KEY} --consistency=l --total={{}}", at_least=1.8),
+    Load("puts", "put --key-size=16 --val-size=256 --key-space-size=10000 --total={}", at_least=None),
+]
 _LISTS = [
     Load(title, f"range --prefix {option} --total={{}}", LIST_CLIENTS)
     for title, option in [
@@ -49,60 +57,47 @@ OTHERS = [
 ]
 
 
-@dataclass(frozen=True)
-class Suite:
-    """Loads that run on one cluster, which starts with `keys` values of 4 KB."""
+def rows(title: str, loads: Sequence[Load]) -> Iterator[Row]:
+    """Yields each load's throughput, its ratios to the other stores, and its CPU time."""
+    for load in loads:
+        rate, kept = headline(f"{title}, {load.title}, per s", load.title)
+        yield from (rate, kept) if load in HEADLINE else (rate,)
+        yield Row("… relative to etcd", load.title, per_store=ETCD, at_least=load.at_least)
+        yield Row("… CPU time of the servers, µs each", f"{load.title}, CPU")
 
-    title: str
-    loads: Sequence[Load]
-    keys: int = 0
 
-    def rows(self) -> Iterator[Row]:
-        for load in self.loads:
-            yield Row(f"{self.title}, {load.title}, per s", load.title)
-            yield Row("… relative to etcd", load.title, per_store=ETCD, at_least=1.5)
-            yield Row("… CPU time of the servers, µs each", f"{load.title}, CPU")
-
-    @contextmanager
-    def on_quorate(self, server: str, settings: Settings) -> Iterator[Callable[[], Figures]]:
-        with settings.cluster(server) as cluster:
-            servers = etcd.Servers(cluster.etcd_endpoints, [node.pid for node in cluster.nodes])
-            yield _Runner(self, servers, settings).turn
-
-    @contextmanager
-    def on_etcd(self, server: str, settings: Settings) -> Iterator[Callable[[], Figures]]:
-        with etcd.local_etcd(server) as servers:
-            yield _Runner(self, servers, settings).turn
+@contextmanager
+def steps(loads: Sequence[Load], keys: int, store: str, server: str, settings: Settings) -> Iterator[Steps]:
+    """Starts a cluster with `keys` values of 4 KB."""
+    with etcd.local_etcd(server) if store == ETCD else settings.etcd_api(server) as servers:
+        if keys:
+            fill = ["put", LIST_VALUE, "--sequential-keys", f"--key-space-size={keys}", f"--total={keys}"]
+            etcd.parse_rate(output_of(etcd.tool_command(settings.etcd_benchmark, servers.endpoints, fill)))
+        runner = _Runner(servers, keys, settings)
+        yield {load.title: partial(runner.measure, load) for load in loads}
 
 
 class _Runner:
-    """Runs a suite on one store. Rates differ a thousandfold, so each run is sized by the previous one."""
+    """Runs loads on one store. Rates differ a thousandfold, so each run is sized by the previous one."""
 
-    def __init__(self, suite: Suite, servers: etcd.Servers, settings: Settings) -> None:
-        self.suite, self.servers, self.settings = suite, servers, settings
+    def __init__(self, servers: etcd.Servers, keys: int, settings: Settings) -> None:
+        self.servers, self.keys, self.settings = servers, keys, settings
         self.rates: dict[str, float] = {}
-        etcd.prepare(servers.endpoints)
-        if suite.keys:
-            fill = ["put", LIST_VALUE, "--sequential-keys", f"--key-space-size={suite.keys}"]
-            etcd.benchmark(settings.etcd_benchmark, servers.endpoints, fill, suite.keys)
 
-    def turn(self) -> Figures:
-        figures: Figures = {}
-        for load in self.suite.loads:
-            if load.arguments not in self.rates:
-                # Warms the caches, and then finds the rate.
-                for _ in range(2):
-                    self._run(load, self.settings.seconds / 8)
-            with ExitStack() as stack:
-                writer = stack.enter_context(background(self._writer())) if load.has_writer else None
-                figures |= self._run(load, self.settings.seconds / 2)
-                if writer and writer.poll() is not None:
-                    raise BenchmarkError(f"the concurrent puts ended with exit code {writer.returncode}")
+    def measure(self, load: Load) -> Figures:
+        # Idle pages may have left the cache during the other stores' turns. The first run finds the rate.
+        for _ in range(1 if load.arguments in self.rates else 2):
+            self._run(load, self.settings.seconds / 8)
+        with ExitStack() as stack:
+            writer = stack.enter_context(background(self._writer())) if load.has_writer else None
+            figures = self._run(load, self.settings.seconds / 2)
+            if writer and writer.poll() is not None:
+                raise BenchmarkError(f"the concurrent puts ended with exit code {writer.returncode}")
         return figures
 
     def _writer(self) -> list[str]:
         """Returns a command that replaces listed keys. About one put in ten creates one."""
-        puts = ["put", LIST_VALUE, f"--key-space-size={self.suite.keys * 11 // 10}"]
+        puts = ["put", LIST_VALUE, f"--key-space-size={self.keys * 11 // 10}"]
         puts += [f"--rate={CONCURRENT_PUTS_PER_SECOND}", "--total=1000000"]
         return etcd.tool_command(self.settings.etcd_benchmark, self.servers.endpoints, puts)
 

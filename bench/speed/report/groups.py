@@ -1,153 +1,262 @@
-"""The rows of the table and their goals, grouped by the measurement that produces them."""
+"""The rows of the table and their goals, grouped by the measurement that produces them.
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+A title can name a field of `Settings` in braces.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 
-from report import measurements, ycsb
-from report.etcd_loads import LISTS, OTHERS, Suite
+from harness.load import Load
+from report import etcd_loads, measurements, native_loads, other_stores, ycsb
+from report.native_loads import STREAMED, UNARY, on_new_clusters, on_one_cluster
+from report.rounds import Group
 from report.settings import Settings
-from report.table import BASELINE, CURRENT, ETCD, Figures, Row
+from report.table import BASELINE, CASSANDRA, CURRENT, ETCD, Figures, Row, headline
 
-# Prepares a server, and yields the function that measures one turn.
-Measurement = Callable[[str, Settings], AbstractContextManager[Callable[[], Figures]]]
-# Starts and stops its own clusters.
-Standalone = Callable[[str, Settings], Figures]
+WITH_ETCD = (CURRENT, BASELINE, ETCD)
+PUTS = {
+    "`linearizable`, one range": Load(keyspace="ordered"),
+    "`linearizable`, `hash(16)`": Load(keyspace="hash-16"),
+    "`linearizable`, `hash(256)`": Load(keyspace="hash-256"),
+    "`eventual:one`, `mixed` keyspace": Load(level="eventual:one"),
+    "`eventual:one`, `eventual` keyspace": Load(keyspace="eventual", level="eventual:one"),
+}
+# The linearizable loads come first, while no key has eventual writes.
+LEVELS = {
+    f"{workload}s in `{keyspace}`, `{level}`": Load(workload=workload, keyspace=keyspace, level=level)
+    for keyspace, level in [
+        ("strong", "linearizable"),
+        *(
+            ("default", level)
+            for level in ("linearizable", "eventual:one", "eventual:quorum", "eventual:all")
+        ),
+        ("default", "linearizable@2s > eventual:one"),
+        ("eventual", "eventual:one"),
+        ("eventual", "eventual:quorum"),
+    ]
+    for workload in ("get", "put")
+}
+SMALL_PUTS = {"puts, 64 clients": UNARY, "puts, 256 in flight": STREAMED}
+REQUESTS = SMALL_PUTS | {"gets, 64 clients": replace(UNARY, workload="get")}
+GETS = {
+    "gets, 1 client": replace(UNARY, workload="get", clients=1),
+    "gets, 256 in flight": Load(workload="get"),
+}
+# Over 16 ranges, nearly all pairs of keys lie in two of them.
+TRANSACTIONS = {
+    f"transactions, {clients} client(s){suffix}": Load(1, workload, clients, 1, "strong-hash-16")
+    for clients in (1, 16)
+    for suffix, workload in [("", "txn:1"), (", two ranges", "txn:2")]
+}
 
 
-@dataclass(frozen=True)
-class Group:
-    """The measurement for each store, the rows that show its figures, and the turns in a round."""
-
-    stores: dict[str, Measurement]
-    rows: list[Row]
-    turns: int = 1
+def _standalone(measure: Callable[[str, Settings], Figures], rows: Sequence[Row]) -> Group:
+    return Group(lambda _, server, settings: nullcontext({"all": partial(measure, server, settings)}), rows)
 
 
-def _standalone(measure: Standalone) -> Measurement:
-    return lambda server, settings: nullcontext(partial(measure, server, settings))
+def _etcd_benchmark(
+    title: str, loads: Sequence[etcd_loads.Load], keys: Callable[[Settings], int] = lambda _: 0
+) -> Group:
+    return Group(
+        lambda store, server, settings: etcd_loads.steps(loads, keys(settings), store, server, settings),
+        list(etcd_loads.rows(title, loads)),
+        WITH_ETCD,
+        turns=3,
+        tool="etcd-benchmark",
+    )
 
 
-def _both(measure: Standalone) -> dict[str, Measurement]:
-    return dict.fromkeys((CURRENT, BASELINE), _standalone(measure))
+def _against(store: str, names: Iterable[str], title: str = "") -> list[Row]:
+    """Returns the throughput, latency and CPU time of each load, relative to `store`."""
+    return [
+        row
+        for name in names
+        for row in (
+            Row(f"{title}{name}, per s", name),
+            Row(f"… relative to {store}", name, per_store=store),
+            Row("… p50, ms", f"{name}, p50"),
+            Row(f"… CPU time per request, relative to {store}", f"{name}, CPU", per_store=store),
+        )
+    ]
 
 
-def _ranges(*loads: str) -> dict[str, Measurement]:
-    return _both(partial(measurements.many_ranges, loads))
+def _variants(loads: Mapping[str, Load], titles: Mapping[str, str]) -> list[Row]:
+    """Returns the throughput of each load, and the relative throughput of its variants, by suffix."""
+    return [
+        row
+        for name in loads
+        for row in (
+            Row(f"{name}, per s", name),
+            *(Row(f"… {title}", f"{name}, {suffix}", per=name) for suffix, title in titles.items()),
+        )
+    ]
 
 
-def _against_etcd(suite: Suite) -> Group:
-    stores: dict[str, Measurement] = {
-        CURRENT: suite.on_quorate,
-        BASELINE: suite.on_quorate,
-        ETCD: suite.on_etcd,
-    }
-    return Group(stores, list(suite.rows()), turns=3)
+def _cassandra(is_durable: bool) -> Group:
+    rows = _against(CASSANDRA, other_stores.eventual_loads(is_durable))
+    rows.append(Row("memory per node, {memory_keys:,} keys of 100 B, MB", "resident"))
+    return Group(partial(other_stores.cassandra, is_durable), rows, (CURRENT, CASSANDRA), tool="side-by-side")
 
 
-GROUPS = {
-    "eventual": Group(
-        _both(measurements.eventual_puts),
-        [
-            Row("linearizable puts/s", "strong"),
-            Row("`eventual:one` puts/s, `mixed` keyspace", "mixed"),
-            Row("… relative to linearizable", "mixed", per="strong", at_least=1),
-            Row("… p99 absorption lag, upper bound in s", "lag"),
-            Row("… s from the last put until the overlay is empty", "backlog"),
-            Row("the same on a single node, without replication", "unreplicated mixed"),
-            Row("… relative to linearizable on three nodes", "unreplicated mixed", per="strong"),
-            Row("`eventual:one` puts/s, `eventual` keyspace", "eventual"),
-            Row("… relative to linearizable", "eventual", per="strong", at_least=1.5),
-            Row("the same on a single node, without replication", "unreplicated"),
-            Row("… relative to linearizable on three nodes", "unreplicated", per="strong"),
-        ],
+def _put_rows(name: str) -> list[Row]:
+    first = next(iter(PUTS))
+    relative = [] if name == first else [Row("… relative to linearizable in one range", name, per=first)]
+    return headline(f"puts/s, {name}", name) + relative
+
+
+HEADLINE = {
+    "puts": Group(partial(on_new_clusters, PUTS), [row for name in PUTS for row in _put_rows(name)]),
+    "ycsb": Group(
+        partial(on_one_cluster, ycsb.LOADS),
+        [row for name in ycsb.LOADS for row in headline(f"YCSB {name}, requests/s", name)],
     ),
-    "ranges": Group(
-        _ranges("hash(16), doubled", "hash(16)", "ordered", "hash(16), fixed"),
+    "etcd": _etcd_benchmark("etcd's benchmark", etcd_loads.HEADLINE),
+    "transfer": _standalone(
+        measurements.transfer,
         [
-            Row("puts/s, one range", "ordered"),
-            Row("puts/s, `hash(16)`", "hash(16)"),
-            Row("… relative to one range", "hash(16)", per="ordered", at_least=0.85),
-            Row("… puts per AppendEntries request", "hash(16), batch"),
-            Row(
-                "… with fixed keys, relative to one range with random keys", "hash(16), fixed", per="ordered"
-            ),
-            Row("… with fixed keys, puts per AppendEntries request", "hash(16), fixed, batch"),
-            Row("… with 512 in flight, relative to one range with 256", "hash(16), doubled", per="ordered"),
-        ],
-    ),
-    "ranges-256": Group(
-        _ranges("hash(256)", "ordered", "hash(256), doubled"),
-        [
-            Row("puts/s, `hash(256)`", "hash(256)"),
-            Row("… relative to one range", "hash(256)", per="ordered", at_least=0.4),
-            Row("… with 512 in flight, relative to one range with 256", "hash(256), doubled", per="ordered"),
-        ],
-    ),
-    "writes": Group(
-        _both(measurements.write_amplification),
-        [
-            Row("puts/s, 10 million random keys", "rate"),
-            Row("… bytes written per put and replica", "first", at_most=2000),
-            Row("puts/s in the last interval of `--write-growth`", "last rate"),
-            Row("… bytes written per put and replica", "last", at_most=2000),
-            Row("… relative to the first interval", "last", per="first"),
-            Row("… in the whole run", "mean"),
-            Row("… in the highest interval", "highest"),
-        ],
-    ),
-    "transfer": Group(
-        _both(measurements.transfer),
-        [
-            Row("`import`, rows/s", "import"),
-            Row("… relative to the baseline", "import", per_store=BASELINE, at_least=5),
+            *headline("`import`, rows/s", "import"),
             Row("`export`, s", "export"),
             Row("… relative to `scan`", "export", per="scan", at_most=2),
         ],
     ),
-    "memory": Group(
-        _both(measurements.idle_memory), [Row("memory per idle range, KB", "kilobytes", at_most=64)]
+}
+WORKLOADS = {
+    "lists": _etcd_benchmark(
+        "`Range` over {list_keys:,} values of 4 KB", etcd_loads.LISTS, lambda settings: settings.list_keys
     ),
-    "etcd": Group(
-        {**_both(measurements.etcd_api), ETCD: _standalone(measurements.etcd_itself)},
+    "lists-large": _etcd_benchmark(
+        "`Range` over {large_list_keys:,} values of 4 KB",
+        etcd_loads.LISTS,
+        lambda settings: settings.large_list_keys,
+    ),
+    "etcd-loads": _etcd_benchmark("etcd's benchmark", etcd_loads.OTHERS),
+    "nine-nodes": Group(
+        native_loads.nine_nodes,
         [
-            Row("etcd's benchmark, puts/s", "puts"),
-            Row("… relative to etcd", "puts", per_store=ETCD, at_least=3),
-            Row("the same on a single node, without replication", "unreplicated puts"),
-            Row("… relative to three nodes of etcd", "unreplicated puts", per="puts", per_store=ETCD),
+            row
+            for name in native_loads.SCALED
+            for row in (
+                Row(f"nine nodes, `hash(36)`, {name}/s", name),
+                Row("… relative to three clusters, `hash(12)`", name, f"{name}, independent", at_least=0.8),
+            )
+        ],
+        turns=2,
+    ),
+    "million-keys": Group(
+        native_loads.million_keys,
+        [
+            Row("linearizable puts/s, {many_keys:,} existing keys", "linearizable"),
+            Row("… p99, ms", "linearizable, p99"),
+            Row("`eventual:one` puts/s, {many_keys:,} existing keys", "eventual:one"),
+            Row("… relative to linearizable", "eventual:one", per="linearizable", at_least=0.5),
+            Row("… p99, relative to linearizable", "eventual:one, p99", per="linearizable, p99", at_most=2),
+            Row("… CPU time of the servers, µs each", "eventual:one, CPU"),
+        ],
+        turns=3,
+    ),
+    "writes": replace(
+        _standalone(
+            measurements.write_growth,
+            [
+                Row("random puts/s, 10 million keys, first {write_seconds:g} s", "first rate"),
+                Row("… bytes written per put and replica", "first", at_most=2000),
+                Row("random puts/s after {write_puts:,} puts", "last rate"),
+                Row("… relative to the first interval", "last rate", per="first rate", at_least=0.5),
+                Row("… bytes written per put and replica", "last", at_most=2000),
+                Row("… the same in the highest interval", "highest"),
+            ],
+        ),
+        is_repeated=False,
+    ),
+}
+STORES = {
+    "native": Group(
+        other_stores.native, _against(ETCD, other_stores.NATIVE, "own API, "), WITH_ETCD, tool="side-by-side"
+    ),
+    "etcd-latency": Group(
+        other_stores.etcd_latency,
+        _against(ETCD, other_stores.CALLS | other_stores.WATCHES, "etcd's API, "),
+        WITH_ETCD,
+        tool="side-by-side",
+    ),
+    "etcd-memory": Group(
+        other_stores.etcd_memory,
+        [
+            Row("memory per node, {memory_keys:,} keys of 100 B, MB", "resident"),
+            *(Row(f"… growth while all are read: {method}", method) for method in other_stores.READ_METHODS),
+        ],
+        WITH_ETCD,
+        tool="side-by-side",
+    ),
+    "cassandra": _cassandra(is_durable=True),
+    "cassandra-periodic": _cassandra(is_durable=False),
+}
+COSTS = {
+    "cpu": Group(
+        partial(on_one_cluster, {name: replace(load, keyspace="strong") for name, load in REQUESTS.items()}),
+        _against(BASELINE, REQUESTS),
+        turns=3,
+    ),
+    "levels": Group(partial(on_one_cluster, LEVELS), _against(BASELINE, LEVELS)),
+    "fence": Group(
+        partial(
+            on_one_cluster,
+            GETS | {f"{name}, fence": one.with_options("--fence") for name, one in GETS.items()},
+        ),
+        _variants(GETS, {"fence": "with a fence"}),
+        turns=3,
+    ),
+    "transactions": Group(
+        partial(on_one_cluster, TRANSACTIONS),
+        [
+            Row(
+                f"p50 of {name}, relative to one", f"{name}, p50", f"{name.removesuffix(', two ranges')}, p50"
+            )
+            for name in TRANSACTIONS
+            if name.endswith("two ranges")
         ],
     ),
-    # Reads leave no background work, so the stores can stay up and take short turns. That cancels more drift.
-    "reads": Group(
-        {
-            CURRENT: measurements.quorate_reads,
-            BASELINE: measurements.quorate_reads,
-            ETCD: measurements.etcd_reads,
-        },
-        [
-            Row("etcd's benchmark, linearizable reads/s", "reads"),
-            Row("… relative to etcd", "reads", per_store=ETCD, at_least=1.8),
-        ],
-        turns=10,
+    "tls": Group(
+        partial(native_loads.tls, SMALL_PUTS),
+        _variants(SMALL_PUTS, {"TLS": "with TLS", "users": "with TLS and permission checks"}),
+        turns=3,
     ),
-    "lists": _against_etcd(Suite("`Range` over 10,000 values of 4 KB", LISTS, 10_000)),
-    "lists-large": _against_etcd(Suite("`Range` over 100,000 values of 4 KB", LISTS, 100_000)),
-    "etcd-loads": _against_etcd(Suite("etcd's benchmark", OTHERS)),
-    "join": Group(
-        _both(measurements.joining_node),
+    "absorption": _standalone(
+        measurements.absorption,
+        [
+            Row("`eventual:one` puts/s at a fixed rate", "rate"),
+            Row("… p99 absorption lag, upper bound in s", "lag"),
+            Row("… s from the last put until the overlay is empty", "backlog"),
+        ],
+    ),
+    "disturbances": Group(
+        native_loads.disturbances,
+        [
+            Row("linearizable puts/s, 64 clients", "alone"),
+            Row("… during 10,000 eventual puts/s without a log", "during eventual", per="alone"),
+            Row("… during 10,000 eventual puts/s that are absorbed", "during default", per="alone"),
+            Row("`eventual:one` puts/s through two nodes, 64 clients", "all up"),
+            Row("… while the third is stopped", "one stopped", per="all up"),
+        ],
+    ),
+    "memory": _standalone(
+        measurements.idle_memory, [Row("memory per idle range, KB", "kilobytes", at_most=64)]
+    ),
+    "join": _standalone(
+        measurements.joining_node,
         [
             Row("p99 of puts while a node joins, ms", "joining"),
             Row("… relative to before", "joining", per="calm", at_most=3),
         ],
     ),
-    "ycsb": Group(
-        _both(ycsb.throughput),
-        [
-            Row(f"YCSB {workload}, `{level}`, requests/s", f"{workload} {level}")
-            for workload in ycsb.WORKLOADS
-            for level in ycsb.LEVELS
-        ],
-    ),
-    "plot": Group({CURRENT: _standalone(ycsb.curves)}, []),
+    "plot": replace(_standalone(ycsb.curves, []), stores=(CURRENT,)),
 }
+SETS = {"headline": HEADLINE, "workloads": WORKLOADS, "stores": STORES, "costs": COSTS}
+GROUPS = {name: group for groups in SETS.values() for name, group in groups.items()}
+
+
+def select(names: Iterable[str]) -> list[str]:
+    """Replaces the names of sets with their groups, and omits repetitions."""
+    return list(dict.fromkeys(group for name in names for group in SETS.get(name, [name])))

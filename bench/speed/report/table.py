@@ -10,9 +10,14 @@ Figures = dict[str, float]
 # The figures of each store that was measured in one round.
 Round = dict[str, Figures]
 
-CURRENT, BASELINE, ETCD = "this build", "baseline", "etcd"
+CURRENT, BASELINE, ETCD, CASSANDRA = "this build", "baseline", "etcd", "Cassandra"
 NOT_MEASURED = "not measured"
-HEADER = [f"| measurement | {CURRENT} | {BASELINE} | {ETCD} | goal |", "| --- | --- | --- | --- | --- |"]
+HEADER = [
+    f"| measurement | {CURRENT} | {BASELINE} | {ETCD} or {CASSANDRA} | goal |",
+    "| --- | --- | --- | --- | --- |",
+]
+# The share of the baseline's throughput that a headline row must keep.
+BASELINE_SHARE_MIN = 0.95
 
 
 @dataclass(frozen=True)
@@ -32,11 +37,11 @@ class Row:
 
     def values(self, rounds: Sequence[Round], store: str) -> list[float]:
         """Returns the row's value in each round that has all the figures it needs."""
-        divisor = self.per_store or store
+        divisor, per = self.per_store or store, self.per or self.figure
         return [
-            one[store][self.figure] / (one[divisor][self.per or self.figure] if self.unit else 1)
+            one[store][self.figure] / (one[divisor][per] if self.unit else 1)
             for one in rounds
-            if self.figure in one.get(store, {}) and divisor in one
+            if self.figure in one.get(store, {}) and (not self.unit or one.get(divisor, {}).get(per))
         ]
 
     def cell(self, rounds: Sequence[Round], store: str) -> str:
@@ -61,9 +66,15 @@ class Row:
         return goal + self.unit + (verdict if values else "")
 
 
+def headline(title: str, figure: str) -> list[Row]:
+    """Returns the rows of a throughput that must not fall below the baseline's."""
+    kept = Row("… relative to the baseline", figure, per_store=BASELINE, at_least=BASELINE_SHARE_MIN)
+    return [Row(title, figure), kept]
+
+
 def lines(rows: Sequence[Row], rounds: Sequence[Round], stores: Sequence[str]) -> Iterator[str]:
     """Yields the rows for `stores`, and one more row if requests failed."""
-    columns = (CURRENT, BASELINE, ETCD)
+    columns = (CURRENT, BASELINE, CASSANDRA if CASSANDRA in stores else ETCD)
     for row in rows:
         cells = [
             row.cell(rounds, store) if store in stores and store != row.per_store else "" for store in columns

@@ -223,8 +223,8 @@ fn linux_is_named_in_one_crate() {
         "memfd",
         "inotify",
     ];
-    // The lab's network namespaces and the comparisons with other stores run only on Linux.
-    let exempt = ["platform/", "jepsen/lab/", "bench/side-by-side/", "tests/"];
+    // The lab's network namespaces exist only on Linux.
+    let exempt = ["platform/", "jepsen/lab/", "tests/"];
     let mut found = Vec::new();
     for (path, text) in rust_files() {
         if path.contains("src/") && !exempt.iter().any(|dir| path.starts_with(dir)) {
