@@ -91,6 +91,7 @@ def parse_rate(report: str) -> float:
     """Reads the tool's report. Raises `BenchmarkError` for failed requests, which its exit code omits."""
     # A report on watches begins with the rate of their creation.
     rates = re.findall(r"Requests/sec:\s*([\d.]+)", report)
-    if not rates or "Error distribution" in report:
-        raise BenchmarkError(f"etcd's benchmark failed: {report[-500:].strip()}")
+    errors = report.partition("Error distribution:")[2]
+    if errors or not rates:
+        raise BenchmarkError(f"etcd's benchmark failed: {(errors or report)[-500:].strip()}")
     return float(rates[-1])

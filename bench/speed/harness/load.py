@@ -87,7 +87,7 @@ class Load:
         """Returns this load with further arguments."""
         return replace(self, options=(*self.options, *options))
 
-    def fill(self, target: Target) -> None:
+    def fill(self, target: Target, *options: str) -> None:
         """Writes all keys of the load, at its level."""
         once = replace(self, seconds=0.1, workload="get", clients=1, depth=1, warmup=False)
-        once.with_options("--load", "always").run(target)
+        once.with_options("--load", "always", *options).run(target)

@@ -16,6 +16,7 @@ LIST_VALUE = "--val-size=4096"
 LIST_CLIENTS = 8
 CONCURRENT_PUTS_PER_SECOND = 200
 WATCHES = 100
+WARMUP_RUNS_MAX = 4
 
 
 @dataclass(frozen=True)
@@ -85,9 +86,13 @@ class _Runner:
         self.rates: dict[str, float] = {}
 
     def measure(self, load: Load) -> Figures:
-        # Idle pages may have left the cache during the other stores' turns. The first run finds the rate.
-        for _ in range(1 if load.arguments in self.rates else 2):
+        # Idle pages may have left the cache during the other stores' turns. A run that is too small
+        # underestimates the rate, so the warm-up continues until the rate stops rising.
+        for _ in range(WARMUP_RUNS_MAX):
+            before = self.rates.get(load.arguments, 0)
             self._run(load, self.settings.seconds / 8)
+            if self.rates[load.arguments] < 1.5 * before:
+                break
         with ExitStack() as stack:
             writer = stack.enter_context(background(self._writer())) if load.has_writer else None
             figures = self._run(load, self.settings.seconds / 2)

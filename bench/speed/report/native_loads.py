@@ -24,6 +24,8 @@ KEYSPACES = {
     "eventual-hash-16": ["--mode", "eventual", "--partitioning", "hash(16)"],
     **{f"hash-{n}": ["--partitioning", f"hash({n})", "--split", "by-hand"] for n in (12, 16, 36, 256)},
 }
+# One slow put, such as one during an election or a flush, must not fail the whole group.
+FILL_TIMEOUT = ("--timeout", "60s")
 UNARY = Load(clients=64, depth=1)
 STREAMED = Load(clients=4, depth=64)
 # Three generators share about the usual 256 requests in flight. Writes come last: they leave background work.
@@ -68,7 +70,7 @@ def _create(cluster: Cluster, loads: Sequence[Load], settings: Settings) -> None
         cluster.create(keyspace, *KEYSPACES[keyspace])
     for keyspace, keys in {(load.keyspace, load.keys) for load in loads if load.workload != "put"}:
         level = "eventual:all" if "eventual" in keyspace else "linearizable"
-        Load(keyspace=keyspace, keys=keys, level=level).fill(cluster)
+        Load(keyspace=keyspace, keys=keys, level=level).fill(cluster, *FILL_TIMEOUT)
     if keyspaces:
         # Let the new ranges settle after their elections.
         time.sleep(settings.seconds / 2)
@@ -108,7 +110,7 @@ def million_keys(_: str, server: str, settings: Settings) -> Iterator[Steps]:
         return measure(level, puts, cluster, settings)
 
     with settings.cluster(server) as cluster:
-        load.fill(cluster)
+        load.fill(cluster, *FILL_TIMEOUT)
         yield {level: partial(step, level) for level in ("linearizable", "eventual:one")}
 
 

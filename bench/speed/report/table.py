@@ -76,9 +76,8 @@ def lines(rows: Sequence[Row], rounds: Sequence[Round], stores: Sequence[str]) -
     """Yields the rows for `stores`, and one more row if requests failed."""
     columns = (CURRENT, BASELINE, CASSANDRA if CASSANDRA in stores else ETCD)
     for row in rows:
-        cells = [
-            row.cell(rounds, store) if store in stores and store != row.per_store else "" for store in columns
-        ]
+        shown = [CURRENT] if row.per_store == BASELINE else set(stores) - {row.per_store}
+        cells = [row.cell(rounds, store) if store in shown else "" for store in columns]
         yield f"| {row.title} | {' | '.join(cells)} | {row.goal(rounds)} |"
     errors = [sum(one.get(store, {}).get("errors", 0) for one in rounds) for store in columns]
     if any(errors):
