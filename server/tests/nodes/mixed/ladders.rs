@@ -55,7 +55,7 @@ fn contradiction(put: &v1::PutResponse, receipt: &v1::Receipt) -> Option<&'stati
         2 => level.copies == v1::Copies::One as i32 && copies >= 1 && receipt.failed.len() == 2,
         _ => false,
     };
-    let has_dot = receipt.rung == 0 || receipt.tentative && !put.dot.is_empty() && !is_strong;
+    let has_dot = receipt.rung == 0 || !put.dot.is_empty() && !is_strong;
     (!is_consistent || !has_dot).then_some("the receipt contradicts itself")
 }
 
@@ -82,7 +82,8 @@ async fn put(world: &TestCluster, at: usize, key: &str, majority_node: usize) ->
     if let Some(problem) = contradiction(&put, &receipt) {
         world.report_violation(format!("{key}: {problem}: {receipt:?}"));
     }
-    if receipt.rung == 0 {
+    // A quorum rung waits for the log too, if that becomes reachable in time.
+    if !receipt.tentative {
         let read = world.read(majority_node, key, Level::Linearizable).await;
         if read.done().is_some_and(|shown| shown.texts() != [key]) {
             world.report_violation(format!("{key} is reported as committed, but is not"));
