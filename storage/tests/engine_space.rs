@@ -285,7 +285,7 @@ async fn compaction_on_a_full_disk_frees_the_values_of_its_revision_and_keeps_it
     }
 }
 
-/// Without a runtime, the simulated disk runs the flush on a thread.
+/// Without a runtime, the simulated disk runs the flush on a thread. Each of its commits waits for the reads.
 #[test]
 fn reads_during_a_flush_in_several_transactions_see_each_write_once() {
     let disk = finite_disk();
@@ -296,8 +296,10 @@ fn reads_during_a_flush_in_several_transactions_see_each_write_once() {
             store.delete(0..300);
             disk.leave_free(0);
         }
+        let syncs = disk.pause_at_syncs();
         store.table.freeze(Vec::new());
         while store.table.durable() != Some(store.model.position) {
+            let _paused = syncs.recv_timeout(Duration::from_millis(50));
             assert!(
                 store.engine.failed().is_none(),
                 "{:?}",
@@ -305,7 +307,6 @@ fn reads_during_a_flush_in_several_transactions_see_each_write_once() {
             );
             store.check(20);
             assert_eq!(store.count_changes(), store.model.revision);
-            std::thread::sleep(Duration::from_millis(5));
         }
     }
     store.check(300);

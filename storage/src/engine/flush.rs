@@ -224,8 +224,7 @@ impl<'a> Flush<'a> {
         if budget.has_spilled {
             file::record_spill(&mut writer.tables(&transaction)?.meta, true)?;
             writer.commit(transaction, &[])?;
-            spill::drain(writer, common)?;
-            transaction = writer.begin()?;
+            transaction = spill::drain(writer, common)?;
         }
         let flush = Flush {
             jobs,

@@ -75,10 +75,14 @@ pub(super) fn append<'a>(
     Ok(())
 }
 
-/// Applies the spilled writes of a file, if it has any.
-pub(super) fn drain(writer: &Writer<'_>, common: &SharedState) -> Result<(), EngineError> {
+/// Applies the spilled writes of a file. Returns the last transaction, which removes the table. A flush must
+/// release its memtables with that commit, because readers expect repeated versions only while the table exists.
+pub(super) fn drain(
+    writer: &Writer<'_>,
+    common: &SharedState,
+) -> Result<WriteTransaction, EngineError> {
     let mut waits = 0;
-    while writer.view().has_spill {
+    loop {
         let is_pinned = reclaim::release_all(writer)?;
         let is_stuck = is_pinned && common.space.usable_bytes() == 0;
         if is_stuck && waits < READER_WAITS_MAX && common.stop() == StopMode::Running {
@@ -92,10 +96,10 @@ pub(super) fn drain(writer: &Writer<'_>, common: &SharedState) -> Result<(), Eng
         if !drain_step(writer, &transaction, bytes_max)? {
             transaction.delete_table(SPILL)?;
             file::record_spill(&mut writer.tables(&transaction)?.meta, false)?;
+            return Ok(transaction);
         }
         writer.commit(transaction, &[])?;
     }
-    Ok(())
 }
 
 /// Applies the first writes of one range. Returns whether any writes are left.

@@ -347,7 +347,10 @@ impl Engine {
             disk: disk.clone(),
         };
         for file in &inner.files {
-            spill::drain(&file.writer()?, &inner.common)?;
+            if file.view().has_spill {
+                let writer = file.writer()?;
+                writer.commit(spill::drain(&writer, &inner.common)?, &[])?;
+            }
             for (range, _) in file.view().ranges(MetaKind::Range)? {
                 inner.set_file(range, file);
             }

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use tracing_mutex::parkinglot::{MappedMutexGuard, Mutex, MutexGuard};
@@ -128,6 +128,8 @@ struct State {
     /// A part of a path, and the additional sync latency of the files that match it.
     slow_files: Option<(String, Duration)>,
     is_stalled: bool,
+    /// See [`SimDisk::pause_at_syncs`].
+    paused_syncs: Option<mpsc::Sender<mpsc::Sender<()>>>,
     /// `None` if the disk is unlimited.
     capacity_bytes: Option<u64>,
     /// Space that other programs have taken.
@@ -302,6 +304,14 @@ impl SimDisk {
     /// slow down the engine's flushes but not the log. Replaces the previous setting.
     pub fn slow_down_files(&self, path_contains: &str, latency: Duration) {
         self.shared.lock().slow_files = Some((path_contains.to_owned(), latency));
+    }
+
+    /// While the receiver exists, each file sync sends it a guard, and blocks its thread until that is dropped.
+    /// A test can thus read every state between the commits of a worker thread.
+    pub fn pause_at_syncs(&self) -> mpsc::Receiver<mpsc::Sender<()>> {
+        let (sender, receiver) = mpsc::channel();
+        self.shared.lock().paused_syncs = Some(sender);
+        receiver
     }
 
     /// Stalls or resumes the disk. While it is stalled, no sync with a latency completes.
@@ -711,6 +721,12 @@ impl DiskFile for SimFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        let paused_syncs = self.disk.state()?.paused_syncs.clone();
+        if let Some(paused_syncs) = paused_syncs {
+            let (guard, released) = mpsc::channel();
+            drop(paused_syncs.send(guard));
+            let _disconnected = released.recv();
+        }
         let mut state = self.disk.state()?;
         state.check_file_faults(Operation::Sync, self)?;
         state.count_operation()?;
