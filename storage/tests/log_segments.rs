@@ -136,6 +136,30 @@ fn segments_are_reused() {
 }
 
 #[test]
+fn large_batches_need_no_zeros_and_survive_power_failures() {
+    simulate(async {
+        let large = |index| entry(1, index, vec![index as u8; 9_000]);
+        for operations in 0..120 {
+            let disk = SimDisk::new();
+            let log = open(&disk, options()).unwrap();
+            let filled = disk.counts().bytes_filled;
+            disk.fail_power_after(operations);
+            let mut count = 0;
+            while append(&log.group(1), vec![large(count + 1)]).await.is_ok() {
+                count += 1;
+            }
+            assert_eq!(disk.counts().bytes_filled, filled, "{count} entries");
+
+            let log = open(&disk.power_cut(operations), options()).unwrap();
+            for index in 1..=count {
+                let found = log.group(1).read(index..index + 1, 10_000).unwrap();
+                assert_eq!(found, [large(index)], "{operations} operations");
+            }
+        }
+    });
+}
+
+#[test]
 fn segments_that_are_freed_together_are_reused_and_expire_if_not() {
     simulate(async {
         let disk = SimDisk::new();

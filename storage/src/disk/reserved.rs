@@ -233,6 +233,10 @@ impl DiskFile for ReservedFile {
         self.ballast.retry(|| self.file.fill(zeros, offset))
     }
 
+    fn allocate(&self, bytes: std::ops::Range<u64>) -> io::Result<()> {
+        self.file.allocate(bytes)
+    }
+
     fn punch_hole(&self, bytes: std::ops::Range<u64>) -> io::Result<()> {
         self.ballast.retry(|| self.file.punch_hole(bytes.clone()))
     }

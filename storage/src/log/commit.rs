@@ -193,7 +193,7 @@ impl Committer {
             return Ok(NextStep::Stop);
         }
         if self.allocator.should_preallocate(self.offset) {
-            self.allocator.prepare_step();
+            self.allocator.prepare_step(self.buffer.len() as u64);
             return Ok(NextStep::Again);
         }
         if self.shared.is_compact.load(Ordering::Relaxed) && self.shrink()? {
@@ -425,7 +425,7 @@ impl Committer {
             self.moves.plan(oldest, &self.live, &self.shared);
         }
         if self.allocator.should_preallocate(self.offset) {
-            self.allocator.prepare_step();
+            self.allocator.prepare_step(self.buffer.len() as u64);
         }
         metrics::gauge!("quorate_log_segments").set(self.allocator.count() as f64);
         metrics::gauge!("quorate_log_queue_bytes").set(self.shared.queue.bytes() as f64);

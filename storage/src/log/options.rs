@@ -33,6 +33,9 @@ pub struct LogOptions {
     pub queue_bytes_max: u64,
     /// Bytes of zeros written to the next segment in one step, between two commits.
     pub fill_step_bytes: u64,
+    /// After a batch of this size, the next segment is allocated without zeros. They would save each
+    /// sync a metadata update, which costs less than writing this much twice.
+    pub large_batch_bytes: u64,
     /// Bytes of live records moved out of an old segment per batch.
     pub move_bytes_max: u64,
     /// With more segments than this, live records are moved out of the oldest one, provided that at
@@ -60,6 +63,7 @@ impl Default for LogOptions {
             cache_bytes_max: 64 * MIB,
             queue_bytes_max: 64 * MIB,
             fill_step_bytes: MIB / 2,
+            large_batch_bytes: MIB / 8,
             move_bytes_max: MIB / 4,
             segments_kept_target: 4,
             spare_segments_max: 64,
@@ -79,6 +83,7 @@ impl LogOptions {
             first_segment_bytes: segment_bytes / 2,
             batch_bytes_max: segment_bytes / 4,
             fill_step_bytes: segment_bytes / 8,
+            large_batch_bytes: segment_bytes / 4,
             move_bytes_max: segment_bytes / 16,
             ..Self::default()
         }

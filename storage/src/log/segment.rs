@@ -195,6 +195,13 @@ impl Preallocation {
         Ok(())
     }
 
+    /// Tries to reach `target` without writing zeros. If the disk refuses, [`Preallocation::step`] remains.
+    pub(super) fn try_allocate(&mut self, target: u64) {
+        if self.filled < target && self.file.allocate(self.filled..target).is_ok() {
+            self.filled = target;
+        }
+    }
+
     /// Writes the header and renames the file to segment `number`.
     pub(super) fn finish(
         self,

@@ -137,20 +137,24 @@ impl SegmentAllocator {
     }
 
     /// Performs one step of preparing the next segment. A failure here affects no acknowledged
-    /// data, and is fatal only if it recurs when the segment is needed.
-    pub(super) fn prepare_step(&mut self) {
-        if let Err(error) = self.try_prepare_step() {
+    /// data, and is fatal only if it recurs when the segment is needed. `batch_bytes` is the size of
+    /// the latest write.
+    pub(super) fn prepare_step(&mut self, batch_bytes: u64) {
+        if let Err(error) = self.try_prepare_step(batch_bytes) {
             tracing::warn!(%error, "failed to preallocate the next log segment");
             self.preallocation = None;
             self.preallocation_failed = true;
         }
     }
 
-    fn try_prepare_step(&mut self) -> Result<(), LogError> {
+    fn try_prepare_step(&mut self, batch_bytes: u64) -> Result<(), LogError> {
         let mut preallocation = match self.preallocation.take() {
             Some(preallocation) => preallocation,
             None => self.start_preallocation()?,
         };
+        if batch_bytes >= self.options.large_batch_bytes {
+            preallocation.try_allocate(self.options.segment_bytes);
+        }
         if preallocation.bytes() < self.options.segment_bytes {
             preallocation.step(self.options.segment_bytes)?;
         }
