@@ -115,6 +115,9 @@ impl EventualNode {
 
     async fn read_once(&self, request: &ReadRequest) -> Result<ReadResult, EventualError> {
         let inner = &self.inner;
+        if let Some(result) = inner.read_own_copy(request)? {
+            return Ok(result);
+        }
         let mut reading = ReadOperation::begin(inner, request)?;
         let placement = reading.placement.clone();
         let copies = placement.holders.required_copies(request.copies)?;
@@ -185,6 +188,35 @@ impl EventualNode {
 }
 
 impl Inner {
+    /// Serves a read of one copy from this primary, without ranking all other nodes of the cluster. Returns `None`
+    /// if the read needs another node.
+    fn read_own_copy(&self, request: &ReadRequest) -> Result<Option<ReadResult>, EventualError> {
+        if !matches!(request.copies, Copies::One | Copies::Local) {
+            return Ok(None);
+        }
+        let holders = &self.placement(request.range)?.holders;
+        if !holders.is_primary(self.node) {
+            return Ok(None);
+        }
+        let replica = self.replica(request.range)?;
+        let (state, missing) = match replica.fetch_with_missing(&request.key, &request.wanted.dots)
+        {
+            Err(EventualError::Filling(_)) => return Ok(None),
+            fetched => fetched?,
+        };
+        Ok(missing.is_empty().then(|| ReadResult {
+            state,
+            tally: Acks {
+                primaries: vec![self.node],
+                stand_ins: Vec::new(),
+            },
+            partial: false,
+            fallback: None,
+            missing,
+            visible_after: self.visible_after(request.range, holders, 1),
+        }))
+    }
+
     /// A key's state on this stand-in. A ladder's write stays invisible while the log decides it.
     pub(super) fn read_hints(
         &self,
