@@ -35,7 +35,9 @@ use crate::coordinator::local::{AppliedWrite, Durability, LocalWriter};
 use crate::coordinator::overlap::{CollectedState, Fallback};
 use crate::coordinator::read::{ReadRequest, SessionRequirement};
 use crate::coordinator::removal::Removal;
-use crate::coordinator::replicate::{Progress, Replication, StoredWrite, Waiter, needs_primaries};
+use crate::coordinator::replicate::{
+    Progress, Replication, StoredWrite, Waiter, prefers_primaries,
+};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner};
@@ -431,7 +433,7 @@ impl LocalWriter<'_> {
         let stand_in_delay = |rung: &FeasibleRung| {
             if rung.copies.is_local() {
                 STAND_IN_DELAY
-            } else if needs_primaries(rung.copies) && collected.has_primaries(rung.required) {
+            } else if prefers_primaries(rung.copies) && collected.has_primaries(rung.required) {
                 inner.step_timeout(placement, rung.deadline)
             } else {
                 STAND_IN_DELAY + farthest

@@ -85,7 +85,7 @@ pub(crate) struct Waiter {
 }
 
 /// Whether a level overlaps others, and therefore prefers primaries to a faster stand-in.
-pub(crate) fn needs_primaries(copies: Copies) -> bool {
+pub(crate) fn prefers_primaries(copies: Copies) -> bool {
     !matches!(copies, Copies::One | Copies::Count(1)) && !copies.is_local()
 }
 
@@ -241,7 +241,7 @@ impl Waiter {
         if !strict && !copies.is_local() {
             let state = self.write.state.lock();
             let omits_own = state.is_own_hint_spare
-                && needs_primaries(copies)
+                && prefers_primaries(copies)
                 && state.acks.stand_ins.contains(&self.inner.node);
             return state.acks.count(false) - usize::from(omits_own);
         }
