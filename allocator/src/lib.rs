@@ -18,19 +18,22 @@ static ALLOCATOR: Mimalloc = Mimalloc;
 /// block, for most sizes that are not a power of two.
 struct Mimalloc;
 
-/// Whether every block of mimalloc is aligned for `layout`. A free block holds a pointer.
-fn is_word_aligned(layout: Layout) -> bool {
-    layout.align() <= align_of::<*mut u8>()
+/// The alignment of C's `max_align_t`, which `malloc` gives to every block that can hold one. Request futures need it.
+const MALLOC_ALIGN: usize = 16;
+
+/// Whether every block of `size` bytes is aligned for `layout`.
+fn is_aligned(layout: Layout, size: usize) -> bool {
+    layout.align() <= size.min(MALLOC_ALIGN)
 }
 
 #[expect(unsafe_code, reason = "an allocator handles raw memory")]
 // SAFETY: mimalloc returns null or an unused block of the requested size, which has the requested alignment
-// or that of a pointer. Blocks from all of its functions can be resized and freed on any thread.
+// or that of `malloc`. Blocks from all of its functions can be resized and freed on any thread.
 unsafe impl GlobalAlloc for Mimalloc {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the alignment of a layout is a power of two.
         unsafe {
-            if is_word_aligned(layout) {
+            if is_aligned(layout, layout.size()) {
                 mi_malloc(layout.size()).cast()
             } else {
                 mi_malloc_aligned(layout.size(), layout.align()).cast()
@@ -41,7 +44,7 @@ unsafe impl GlobalAlloc for Mimalloc {
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: as in `alloc`.
         unsafe {
-            if is_word_aligned(layout) {
+            if is_aligned(layout, layout.size()) {
                 mi_zalloc(layout.size()).cast()
             } else {
                 mi_zalloc_aligned(layout.size(), layout.align()).cast()
@@ -52,7 +55,7 @@ unsafe impl GlobalAlloc for Mimalloc {
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         // SAFETY: the caller passes a live block of this allocator, with its layout.
         unsafe {
-            if is_word_aligned(layout) {
+            if is_aligned(layout, size) {
                 mi_realloc(block.cast(), size).cast()
             } else {
                 mi_realloc_aligned(block.cast(), size, layout.align()).cast()

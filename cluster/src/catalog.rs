@@ -41,6 +41,7 @@ use crate::catalog::regions::Geography;
 use crate::catalog::replica_ids::{new_keyspace_incarnation, replica_id_in};
 use crate::catalog::restores::Restore;
 use crate::catalog::splits::Lineage;
+use crate::catalog::version::ClusterVersion;
 
 /// The key of the meta range that holds the catalog.
 pub const CATALOG_KEY: &[u8] = b"\0\0\0\0catalog";
@@ -190,9 +191,11 @@ pub struct NodeView {
 pub struct CatalogView {
     wire: wire::Catalog,
     keyspaces: Vec<KeyspaceView>,
-    by_name: HashMap<String, usize>,
+    version: ClusterVersion,
+    /// Every request looks up several names and ranges, and a tree search is faster than `SipHash`.
+    by_name: BTreeMap<String, usize>,
     /// For each range, the index of its keyspace and its index within that keyspace.
-    by_range: HashMap<RangeId, (usize, usize)>,
+    by_range: BTreeMap<RangeId, (usize, usize)>,
     moving: Vec<RangeId>,
     splitting: Vec<RangeId>,
     meta_replicas: Vec<NodeId>,
@@ -295,6 +298,7 @@ impl CatalogView {
             access: access.unwrap_or_default(),
             dead_nodes: dead_nodes::dead_nodes_in(&wire),
             meta_replicas,
+            version: version::version_of(&wire),
             wire,
             keyspaces,
             by_name,

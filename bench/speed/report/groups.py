@@ -16,6 +16,7 @@ from report.settings import Settings
 from report.table import BASELINE, CASSANDRA, CURRENT, ETCD, Figures, Row, headline
 
 WITH_ETCD = (CURRENT, BASELINE, ETCD)
+LINEARIZABLE = {"gets": Load(workload="get"), "puts": Load()}
 PUTS = {
     "`linearizable`, one range": Load(keyspace="ordered"),
     "`linearizable`, `hash(16)`": Load(keyspace="hash-16"),
@@ -107,6 +108,12 @@ def _put_rows(name: str) -> list[Row]:
 
 
 HEADLINE = {
+    # Turns differ by a tenth, so it takes many to resolve a twentieth.
+    "linearizable": Group(
+        partial(on_one_cluster, LINEARIZABLE),
+        [row for name in LINEARIZABLE for row in headline(f"linearizable {name}/s in `default`", name)],
+        turns=6,
+    ),
     "puts": Group(partial(on_new_clusters, PUTS), [row for name in PUTS for row in _put_rows(name)]),
     "ycsb": Group(
         partial(on_one_cluster, ycsb.LOADS),

@@ -121,7 +121,7 @@ pub const HISTORY_PAGES_VERSION: ClusterVersion = ClusterVersion(10);
 impl CatalogView {
     /// The cluster version. Features of higher versions must not be used yet.
     pub fn cluster_version(&self) -> ClusterVersion {
-        version_of(self.wire())
+        self.version
     }
 
     /// The owner to record for a lease that `author` grants.

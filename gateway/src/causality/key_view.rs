@@ -215,15 +215,15 @@ impl Causality {
         key_ref: &KeyRef<'_>,
         version: Option<Version>,
     ) -> Result<KeyView, GatewayError> {
-        self.version_view_at(key_ref, version, self.node.expiry_clock())
+        self.version_view_at(key_ref, version, || self.node.expiry_clock())
     }
 
-    /// Like `version_view`, evaluated at the time `now`.
+    /// Like `version_view`, evaluated at the time `now`, which a plain value does not need.
     pub(crate) fn version_view_at(
         &self,
         key_ref: &KeyRef<'_>,
         version: Option<Version>,
-        now: ExpiryClock,
+        now: impl FnOnce() -> ExpiryClock,
     ) -> Result<KeyView, GatewayError> {
         let Some(version) = version else {
             return Ok(KeyView::default());
@@ -239,7 +239,7 @@ impl Causality {
         let live = live_values(&key_ref.key, Some(version))
             .map_err(crate::request::errors::range::from_engine_error)?;
         let state = KeyState::new(live, Dots::new());
-        let mut view = self.key_view_at(key_ref, &state, now)?;
+        let mut view = self.key_view_at(key_ref, &state, now())?;
         // All values are stored in one version, so compares use that version's revision.
         for value in view.entry.iter_mut().chain(&mut view.siblings) {
             value.revision = revision;

@@ -506,11 +506,9 @@ impl Watches {
                 // Evaluate it at its commit time, even if values have expired since.
                 let view = self
                     .causality
-                    .version_view_at(
-                        &key_ref,
-                        Some(version),
-                        self.node.expiry_clock().rewound_to(revision.into()),
-                    )?
+                    .version_view_at(&key_ref, Some(version), || {
+                        self.node.expiry_clock().rewound_to(revision.into())
+                    })?
                     .truncate_for_event();
                 let mut entry = view.entry.unwrap_or_else(|| v1::KeyValue {
                     key: user_key.clone(),
