@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, WriteOptions};
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::cluster::{Cluster, LEADER};
 
@@ -80,5 +81,38 @@ async fn a_client_without_retries_stays_with_its_first_endpoint() {
     let client = cluster.client_with(|options| options.retries = false);
     for _ in 0..REQUESTS {
         assert_eq!(put(&cluster, &client, "eventual:one").await, 1);
+    }
+}
+
+/// Forwards each connection to the next of `backends`.
+async fn balance(listener: TcpListener, backends: Vec<String>) {
+    for backend in backends.iter().cycle() {
+        let (mut client, _) = listener.accept().await.unwrap();
+        if let Ok(mut server) = TcpStream::connect(backend).await {
+            client.set_nodelay(true).unwrap();
+            server.set_nodelay(true).unwrap();
+            tokio::spawn(
+                async move { tokio::io::copy_bidirectional(&mut client, &mut server).await },
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_load_balancer_may_change_the_node_behind_an_endpoint() {
+    let mut cluster = Cluster::start(3);
+    cluster.set_replica(3);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client = cluster.client_with(|options| {
+        let address = listener.local_addr().unwrap().to_string();
+        let backends = std::mem::replace(&mut options.endpoints, vec![address]);
+        tokio::spawn(balance(listener, backends[..2].to_vec()));
+    });
+    for _ in 0..REQUESTS {
+        assert_ne!(put(&cluster, &client, "eventual:one").await, 3);
+    }
+    cluster.kill(0);
+    for _ in 0..REQUESTS {
+        assert_eq!(put(&cluster, &client, "eventual:one").await, 2);
     }
 }
