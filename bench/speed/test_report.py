@@ -108,7 +108,8 @@ def test_a_failed_step_keeps_the_other_figures_of_its_turn() -> None:
 
 
 def test_a_set_selects_each_of_its_groups_once() -> None:
-    assert select(["ycsb", "headline", "tls"]) == ["ycsb", "puts", "etcd", "transfer", "tls"]
+    selected = select(["ycsb", "headline", "tls"])
+    assert selected == ["ycsb", "linearizable", "puts", "etcd", "transfer", "tls"]
     assert len(select(SETS)) == sum(map(len, SETS.values()))
     assert not SETS.keys() & GROUPS.keys()
 
