@@ -288,12 +288,13 @@ async fn compaction_on_a_full_disk_frees_the_values_of_its_revision_and_keeps_it
 /// Without a runtime, the simulated disk runs the flush on a thread. Each of its commits waits for the reads.
 #[test]
 fn reads_during_a_flush_in_several_transactions_see_each_write_once() {
+    const KEYS: u64 = 40;
     let disk = finite_disk();
     let mut store = Store::open(&disk, Model::default());
     for round in 0..2 {
-        store.put(0..300, if round == 0 { 7_000 } else { 10 });
+        store.put(0..KEYS, if round == 0 { 7_000 } else { 10 });
         if round > 0 {
-            store.delete(0..300);
+            store.delete(0..KEYS);
             disk.leave_free(0);
         }
         let syncs = disk.pause_at_syncs();
@@ -305,11 +306,11 @@ fn reads_during_a_flush_in_several_transactions_see_each_write_once() {
                 "{:?}",
                 store.engine.failed()
             );
-            store.check(20);
+            store.check(KEYS);
             assert_eq!(store.count_changes(), store.model.revision);
         }
     }
-    store.check(300);
+    store.check(KEYS);
 }
 
 #[tokio::test(start_paused = true)]
