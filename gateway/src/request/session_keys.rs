@@ -5,6 +5,8 @@
 //! therefore replaces the session's own writes and the context of its own key. Dots that are not attributed here
 //! may belong to any key, so the write first reads a replica that has them.
 
+use std::sync::Arc;
+
 use bytes::{Buf, BufMut, Bytes};
 use quorate_types::causal::Dots;
 use quorate_types::stable_hash;
@@ -16,13 +18,27 @@ pub(super) const TOKEN_KEYS_MAX: usize = 64;
 /// Most intervals in the context of one key.
 const CONTEXT_INTERVALS_MAX: usize = 32;
 
+/// The context of one key. A request changes at most one, so copies of a token share the others and their encoding.
+#[derive(Debug, PartialEq, Eq)]
+struct KeyContext {
+    dots: Dots,
+    encoded: Bytes,
+}
+
+impl KeyContext {
+    fn new(dots: Dots) -> Arc<KeyContext> {
+        let encoded = encode_dots(&dots);
+        Arc::new(KeyContext { dots, encoded })
+    }
+}
+
 /// What a session has seen of single keys of one range. All dots include those of the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeenKeys {
     /// The session's own eventual writes, of any key.
     written: Dots,
     /// The contexts of recently used keys by hash, oldest first.
-    contexts: Vec<(u64, Dots)>,
+    contexts: Vec<(u64, Arc<KeyContext>)>,
     /// The dots that the session has seen only in these two ways.
     attributed: Dots,
 }
@@ -41,7 +57,7 @@ impl SeenKeys {
     pub(super) fn read(key: &[u8], context: Dots) -> SeenKeys {
         SeenKeys {
             written: Dots::new(),
-            contexts: vec![(stable_hash(key), context.clone())],
+            contexts: vec![(stable_hash(key), KeyContext::new(context.clone()))],
             attributed: context,
         }
     }
@@ -54,7 +70,7 @@ impl SeenKeys {
     pub(crate) fn replaced_by(&self, key: &[u8]) -> Dots {
         let (hash, mut replaced) = (stable_hash(key), self.written.clone());
         if let Some((_, context)) = self.contexts.iter().find(|it| it.0 == hash) {
-            replaced.union(context);
+            replaced.union(&context.dots);
         }
         replaced
     }
@@ -71,7 +87,9 @@ impl SeenKeys {
             match self.contexts.iter().position(|it| it.0 == *hash) {
                 None => self.contexts.push((*hash, context.clone())),
                 Some(at) => {
-                    if self.contexts[at].1.union(context) {
+                    let mut dots = self.contexts[at].1.dots.clone();
+                    if dots.union(&context.dots) {
+                        self.contexts[at].1 = KeyContext::new(dots);
                         self.contexts[at..].rotate_left(1);
                     }
                 }
@@ -83,11 +101,12 @@ impl SeenKeys {
 
     /// Removes all dots except `kept`.
     pub(super) fn retain(&mut self, kept: &Dots) {
-        let contexts = self.contexts.iter_mut().map(|it| &mut it.1);
-        for dots in contexts.chain([&mut self.written, &mut self.attributed]) {
-            *dots = dots.intersection(kept);
-        }
-        self.contexts.retain(|it| !it.1.is_empty());
+        self.written = self.written.intersection(kept);
+        self.attributed = self.attributed.intersection(kept);
+        self.contexts.retain_mut(|(_, context)| {
+            *context = KeyContext::new(context.dots.intersection(kept));
+            !context.dots.is_empty()
+        });
     }
 
     /// Keeps at most `keys_max` contexts, and `intervals_max` intervals in each of the other sets. The dots that
@@ -95,10 +114,10 @@ impl SeenKeys {
     pub(super) fn limit(&mut self, keys_max: usize, intervals_max: usize) {
         let mut excess = self.contexts.len().saturating_sub(keys_max);
         self.contexts.retain(|(_, context)| {
-            let is_kept = excess == 0 && context.intervals() <= CONTEXT_INTERVALS_MAX;
+            let is_kept = excess == 0 && context.dots.intervals() <= CONTEXT_INTERVALS_MAX;
             excess = excess.saturating_sub(1);
             if !is_kept {
-                self.attributed = self.attributed.without(context);
+                self.attributed = self.attributed.without(&context.dots);
             }
             is_kept
         });
@@ -119,7 +138,7 @@ impl SeenKeys {
         body.put_u8(u8::try_from(self.contexts.len()).ok()?);
         self.contexts.iter().try_for_each(|(hash, context)| {
             body.put_u64(*hash);
-            put_dots(body, context)
+            put_field(body, &context.encoded)
         })
     }
 
@@ -130,10 +149,22 @@ impl SeenKeys {
             .try_get_u8()
             .ok()
             .filter(|it| usize::from(*it) <= RANGE_KEYS_MAX)?;
-        let contexts = (0..count).map(|_| Some((body.try_get_u64().ok()?, get_dots(body)?)));
+        let mut contexts: Vec<(u64, Arc<KeyContext>)> = Vec::with_capacity(count.into());
+        for _ in 0..count {
+            let (hash, encoded) = (body.try_get_u64().ok()?, get_field(body)?);
+            let context = match contexts.last() {
+                // Keys that were read between the same two writes have the same context.
+                Some((_, previous)) if previous.encoded == encoded => previous.clone(),
+                Some(_) | None => {
+                    let dots = decode_dots(&encoded)?;
+                    Arc::new(KeyContext { dots, encoded })
+                }
+            };
+            contexts.push((hash, context));
+        }
         Some(SeenKeys {
             written,
-            contexts: contexts.collect::<Option<_>>()?,
+            contexts,
             attributed,
         })
     }
@@ -141,21 +172,37 @@ impl SeenKeys {
 
 /// Writes dots with their length. Returns `None` if they exceed 64 KiB.
 pub(super) fn put_dots(body: &mut Vec<u8>, dots: &Dots) -> Option<()> {
-    let encoded = if dots.is_empty() {
-        Bytes::new()
-    } else {
-        dots.to_bytes()
-    };
-    body.put_u16(u16::try_from(encoded.len()).ok()?);
-    body.put_slice(&encoded);
-    Some(())
+    put_field(body, &encode_dots(dots))
 }
 
 /// The inverse of [`put_dots`].
 pub(super) fn get_dots(body: &mut Bytes) -> Option<Dots> {
-    match usize::from(body.try_get_u16().ok()?) {
-        0 => Some(Dots::new()),
-        length if length > body.remaining() => None,
-        length => Dots::from_bytes(&body.split_to(length)).ok(),
+    decode_dots(&get_field(body)?)
+}
+
+fn encode_dots(dots: &Dots) -> Bytes {
+    if dots.is_empty() {
+        Bytes::new()
+    } else {
+        dots.to_bytes()
     }
+}
+
+fn decode_dots(encoded: &Bytes) -> Option<Dots> {
+    if encoded.is_empty() {
+        Some(Dots::new())
+    } else {
+        Dots::from_bytes(encoded).ok()
+    }
+}
+
+fn put_field(body: &mut Vec<u8>, field: &[u8]) -> Option<()> {
+    body.put_u16(u16::try_from(field.len()).ok()?);
+    body.put_slice(field);
+    Some(())
+}
+
+fn get_field(body: &mut Bytes) -> Option<Bytes> {
+    let length = usize::from(body.try_get_u16().ok()?);
+    (length <= body.remaining()).then(|| body.split_to(length))
 }

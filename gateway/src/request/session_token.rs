@@ -32,6 +32,8 @@ pub const RANGE_INTERVALS_MAX: usize = 16;
 pub const MIXED_INTERVALS_MAX: usize = 1_024;
 /// Maximum size of a token that is accepted or issued.
 pub const TOKEN_MAX_BYTES: usize = 64 << 10;
+/// Enough for most tokens of one range.
+const TYPICAL_BYTES: usize = 1 << 10;
 
 /// The encoded precision of an entry that is not coarse.
 const EXACT: u8 = 0;
@@ -183,8 +185,19 @@ impl SessionToken {
     }
 
     fn decode_body(mut body: Bytes) -> Option<(KeyspaceTag, SessionToken)> {
+        let (keyspace, mut token) = Self::decode_ranges(&mut body)?;
+        if body.has_remaining() {
+            for seen in token.ranges.values_mut() {
+                seen.keys = SeenKeys::decode(&mut body)?;
+            }
+        }
+        (!body.has_remaining()).then_some((keyspace, token))
+    }
+
+    /// Decodes the part of a token that precedes its keys.
+    fn decode_ranges(body: &mut Bytes) -> Option<(KeyspaceTag, SessionToken)> {
         let keyspace = KeyspaceTag(body.try_get_u64().ok()?);
-        let is_full = read_bool(&mut body)?;
+        let is_full = read_bool(body)?;
         let floor = Revision(body.try_get_u64().ok()?);
         let count = body.try_get_u16().ok()?;
         let mut ranges = BTreeMap::new();
@@ -192,7 +205,7 @@ impl SessionToken {
             let range = RangeId(body.try_get_u64().ok()?);
             let revision = Revision(body.try_get_u64().ok()?);
             let precision = body.try_get_u8().ok().filter(|byte| *byte <= INCOMPLETE)?;
-            let dots = get_dots(&mut body)?;
+            let dots = get_dots(body)?;
             let seen = SeenWrites {
                 revision,
                 is_coarse: precision != EXACT,
@@ -202,17 +215,12 @@ impl SessionToken {
             };
             ranges.insert(range, seen);
         }
-        if body.has_remaining() {
-            for seen in ranges.values_mut() {
-                seen.keys = SeenKeys::decode(&mut body)?;
-            }
-        }
         let token = SessionToken {
             floor,
             ranges,
             is_full,
         };
-        (!body.has_remaining()).then_some((keyspace, token))
+        Some((keyspace, token))
     }
 
     /// The token's bytes.
@@ -232,7 +240,7 @@ impl SessionToken {
 
     /// Returns `None` if the token is too long. The keys follow the ranges, and require cluster version 10.
     fn try_encode(&self, (cluster, keyspace): Binding, with_keys: bool) -> Option<Bytes> {
-        let mut body = Vec::new();
+        let mut body = Vec::with_capacity(TYPICAL_BYTES);
         body.put_u64(keyspace.0);
         body.put_u8(u8::from(self.is_full));
         body.put_u64(self.floor.0);
@@ -258,7 +266,7 @@ impl SessionToken {
             return Vec::new();
         }
         let body = opaque::open(Kind::Session, cluster, sealed).ok();
-        let decoded = body.and_then(Self::decode_body);
+        let decoded = body.and_then(|mut body| Self::decode_ranges(&mut body));
         decoded.map_or_else(Vec::new, |(_, token)| token.ranges.into_keys().collect())
     }
 
