@@ -513,7 +513,7 @@ impl Inner {
                 Ok(Response::RepairedNow(repaired))
             }
             Request::StartsAsked(request) => {
-                let report = self.incarnation_report(&replica, primary, request.merge)?;
+                let report = self.incarnation_report(&replica, primary, request)?;
                 Ok(Response::StartsHeld(report))
             }
             Request::SplitStatus(_) => Ok(Response::SplitStatus(

@@ -35,6 +35,7 @@ use crate::error::EventualError;
 use crate::mixed::merging::hinted_dots;
 use crate::node::{Inner, settle_all};
 use crate::replica::Replica;
+use crate::replica::hints::Hints;
 use crate::replica::log_entry::Step;
 
 /// Timeout for a node to report its incarnation and hints.
@@ -122,7 +123,9 @@ impl Inner {
         replica: &Arc<Replica>,
         placement: &RangePlacement,
     ) -> Result<(), EventualError> {
-        let reports = self.query_incarnations(replica, placement, 0).await?;
+        let reports = self
+            .query_incarnations(replica, placement, StartsAsked::default())
+            .await?;
         self.compare_with_all(replica, placement).await?;
         let received_dots = self.received_dots(replica);
         let is_old = |(disk, start): &(u64, u32)| {
@@ -209,13 +212,12 @@ impl Inner {
         committed.await.map(drop)
     }
 
-    /// Asks every node for its incarnation, its counter, and its lowest hinted dots. `merge`: the number of
-    /// the merge being prepared, or 0.
+    /// Asks every node for its incarnation, its counter, and its lowest hinted dots.
     pub(crate) async fn query_incarnations(
         &self,
         replica: &Replica,
         placement: &RangePlacement,
-        merge: u64,
+        request: StartsAsked,
     ) -> Result<Vec<(NodeId, StartsHeld)>, EventualError> {
         if let Some(node) = placement.change.absent.first() {
             return Err(EventualError::Peer(format!(
@@ -226,9 +228,9 @@ impl Inner {
         let mut all = Vec::new();
         for node in holders.primaries.iter().chain(&holders.stand_ins).copied() {
             let mut report = if node == self.node {
-                self.incarnation_report(replica, true, merge)?
+                self.incarnation_report(replica, holders.is_primary(node), request)?
             } else {
-                let request = Request::StartsAsked(StartsAsked { merge });
+                let request = Request::StartsAsked(request);
                 match self
                     .request(node, replica.range, request, QUERY_TIMEOUT)
                     .await?
@@ -255,24 +257,28 @@ impl Inner {
         &self,
         replica: &Replica,
         primary: bool,
-        merge: u64,
+        request: StartsAsked,
     ) -> Result<StartsHeld, EventualError> {
         // Read the counter before the hints: every dot issued by then is in a hint or on the primaries.
-        let count = if merge == 0 {
+        let count = if request.merge == 0 {
             let merging = || EventualError::Peer("the range is being merged".to_owned());
             replica.unshared_counter().ok_or_else(merging)?
         } else {
-            self.share_counter_for_merge(replica, merge)?
+            self.share_counter_for_merge(replica, request.merge)?
         };
-        let hinted = replica
-            .with_hints(crate::replica::hints::Hints::lowest)
-            .into_iter();
+        let hinted = replica.with_hints(Hints::lowest).into_iter();
         let hinted = hinted.map(|dot| starts_held::Hinted {
             disk: dot.actor.disk,
             start: dot.actor.start,
             count: dot.counter,
         });
+        let dots = request.wants_dots.then(|| {
+            let mut dots = replica.with_hints(Hints::dots);
+            dots.union(&self.received_dots(replica));
+            dots.to_bytes()
+        });
         Ok(StartsHeld {
+            dots,
             start: self.actor().start,
             count,
             hinted: hinted.collect(),

@@ -21,7 +21,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_proto::internal::StartsHeld;
+use quorate_proto::internal::{StartsAsked, StartsHeld};
 use quorate_types::causal::{Actor, Clock, Dot, Dots};
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
@@ -33,6 +33,14 @@ use crate::replica::Replica;
 
 /// Timeout for recording the old dots in the catalog.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The request that prepares a node for a merge.
+fn merge_request(merge: &Merge) -> StartsAsked {
+    StartsAsked {
+        merge: merge.number,
+        wants_dots: false,
+    }
+}
 
 impl Inner {
     /// Advances the preparation of each merging range that this node leads.
@@ -61,7 +69,7 @@ impl Inner {
             // A primary that has just failed still counts as reachable.
             self.compare_with_all(&replica, &placement).await?;
             let reports = self
-                .query_incarnations(&replica, &placement, merge.number)
+                .query_incarnations(&replica, &placement, merge_request(merge))
                 .await?;
             self.compare_with_all(&replica, &placement).await?;
             let mut dots = issued_dots(&reports);
@@ -93,7 +101,7 @@ impl Inner {
             return Ok(());
         }
         let reports = self
-            .query_incarnations(replica, placement, merge.number)
+            .query_incarnations(replica, placement, merge_request(merge))
             .await?;
         // All dots of a node that has left the cluster are old.
         let is_old =

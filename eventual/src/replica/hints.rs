@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_types::NodeId;
-use quorate_types::causal::Dot;
+use quorate_types::causal::{Dot, Dots};
 
 use crate::replica::log_entry::Hint;
 
@@ -129,6 +129,11 @@ impl Hints {
     pub fn by_key(&self, key: &[u8]) -> Vec<Dot> {
         let dots = self.by_key.get(key);
         dots.map_or_else(Vec::new, |dots| dots.iter().copied().collect())
+    }
+
+    /// The dots of all hints.
+    pub fn dots(&self) -> Dots {
+        self.entries.keys().copied().collect()
     }
 
     /// The lowest hinted dot of each disk.

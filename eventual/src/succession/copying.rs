@@ -12,6 +12,7 @@ use quorate_proto::internal::{
     SplitStatus, SplitStatusRequest, eventual_request::Request, eventual_response::Response,
 };
 use quorate_types::RangeId;
+use quorate_types::causal::Dots;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -51,6 +52,8 @@ pub(crate) struct Copying {
     waits: Mutex<BTreeMap<RangeId, PeersWait>>,
     /// The ranges whose foreign dots this incarnation has closed.
     pub(super) without_gaps: Mutex<BTreeSet<RangeId>>,
+    /// See [`EventualNode::inherited_dots`].
+    pub(super) inherited_dots: Mutex<BTreeMap<RangeId, Dots>>,
 }
 
 impl Copying {
@@ -62,6 +65,7 @@ impl Copying {
     pub(super) fn forget(&self, range: RangeId) {
         self.waits.lock().remove(&range);
         self.without_gaps.lock().remove(&range);
+        self.inherited_dots.lock().remove(&range);
     }
 }
 

@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_proto::internal::StartsHeld;
+use quorate_proto::internal::{StartsAsked, StartsHeld};
 use quorate_types::NodeId;
 use quorate_types::causal::{Actor, Clock, Dots};
 
@@ -54,7 +54,9 @@ impl Inner {
         replica: &Arc<Replica>,
         placement: &RangePlacement,
     ) -> Result<(), EventualError> {
-        let reports = self.query_incarnations(replica, placement, 0).await?;
+        let reports = self
+            .query_incarnations(replica, placement, StartsAsked::default())
+            .await?;
         if hinted_dots(&reports).next().is_some() {
             return Ok(());
         }

@@ -6,10 +6,12 @@
 //! ancestor is removed once its successors have all of that on disk.
 //!
 //! `copying` transfers pages in the background, and prepares the split of an `eventual` range. `foreign_dots`
-//! closes the gaps that a split leaves in a clock. Not here: the pages themselves (`replica::transfer`).
+//! closes the gaps that a split leaves in a clock, and `inherited_dots` bounds what a range has inherited. Not here:
+//! the pages themselves (`replica::transfer`).
 
 pub(crate) mod copying;
 mod foreign_dots;
+mod inherited_dots;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -5,10 +5,12 @@
 //! session has seen in either store. `session` and eventual levels merge views until the result has it. The
 //! token's format is in `session_token`, and views are in `quorate_eventual`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_cluster::version::ONE_COPY_VERSION;
 use quorate_eventual::{SessionDots, SessionRequirement};
@@ -45,6 +47,9 @@ pub(crate) enum ReadRequirement {
 
 /// Polling interval while waiting for a replica's log.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Most ranges whose inherited writes one request asks for at the same time.
+const LEARN_CONCURRENCY: usize = 16;
 
 /// The data that a response from committed state reveals, besides its revision.
 #[derive(Clone, Copy)]
@@ -414,12 +419,48 @@ impl Causality {
         if let Some(token) = &mut session.token {
             let catalog = self.node.catalog();
             session.unproven = session_lineage::translate(token, &catalog, keyspace);
+            for (range, seen) in &mut session.unproven {
+                if let Some(inherited) = self.eventual_store.inherited_dots(*range) {
+                    seen.dots = seen.dots.intersection(&inherited);
+                }
+            }
             session.has_old_readers = catalog.cluster_version() < ONE_COPY_VERSION;
             if session.is_mixed {
                 self.shorten_token(token);
             }
         }
         Ok(session)
+    }
+
+    /// Learns which writes the possible successors of a token's `ranges` have inherited, for at most half of the time
+    /// left. If that fails, the session also waits for writes that may belong to other ranges.
+    #[boxed_future]
+    pub(crate) async fn learn_inherited_dots(
+        &self,
+        keyspace: &str,
+        ranges: &[RangeId],
+        deadline: Instant,
+    ) {
+        let catalog = self.node.catalog();
+        let Some(keyspace) = catalog.keyspace(keyspace) else {
+            return;
+        };
+        let ended = ranges.iter().filter(|range| !catalog.serves(**range));
+        let possible: BTreeSet<RangeId> = ended
+            .flat_map(|range| session_lineage::possible_successors(keyspace, *range))
+            .collect();
+        let learn = |range| async move {
+            if let Err(error) = self.eventual_store.learn_inherited_dots(range).await {
+                tracing::debug!(%range, %error, "failed to learn the inherited writes");
+            }
+        };
+        let learned = futures::stream::iter(possible).for_each_concurrent(LEARN_CONCURRENCY, learn);
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let timeout = self
+            .node
+            .scaled_timeout(CATCH_UP_TIMEOUT)
+            .min(remaining / 2);
+        let _ = tokio::time::timeout(timeout, learned).await;
     }
 
     /// Drops the committed dots of long and widened entries. A request for several ranges would otherwise

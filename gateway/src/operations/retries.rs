@@ -57,6 +57,14 @@ impl Operations {
         {
             return Err(GatewayError::RangeUnknown { range });
         }
+        if token.is_some()
+            && ranges.iter().any(|id| !self.node.catalog().serves(*id))
+            && let Some(keyspace) = keyspace_of(request)
+        {
+            self.causality
+                .learn_inherited_dots(keyspace, &ranges, context.deadline)
+                .await;
+        }
         let mut response = self.execute_through_splits(request, context).await?;
         if let Some(range) = skipped
             && let Some(receipt) = receipt_in(&mut response)

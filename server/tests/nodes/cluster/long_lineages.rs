@@ -1,4 +1,4 @@
-//! Watches and outcomes after more splits and merges than the catalog records.
+//! Watches, outcomes and sessions after more splits and merges than the catalog records.
 
 use quorate_cluster::version::CLUSTER_VERSION;
 use quorate_proto::v1::outcome_response::State;
@@ -7,6 +7,8 @@ use quorate_types::limits::RANGE_ANCESTORS_MAX;
 use quorate_types::{ClientId, RequestHandle, RequestId};
 
 use crate::cluster::merges::merge;
+use crate::cluster::mixed_splits::mixed;
+use crate::cluster::session_splits::{CONVERGENCE, Client, values};
 use crate::cluster::splits::{KEYSPACE, await_settled, put_with_id, ranges, split};
 use crate::cluster::watches::{resume, start_watch, watch};
 use crate::cluster::world::{eventually, strong, with_cluster};
@@ -73,5 +75,35 @@ fn watches_and_outcomes_outlive_the_recorded_lineage() {
         let mut watcher = resume(&world, 3, disconnected).await;
         let unseen = ["a=1", "x=missed", "z=once", "b=3", "zz=4"];
         assert_eq!(watcher.events_until(last).await, unseen);
+    });
+}
+
+#[test]
+fn a_session_does_not_wait_for_the_writes_of_a_neighbouring_range() {
+    with_cluster(411, async |world| {
+        world.create(KEYSPACE, mixed("siblings")).await;
+        world.put(0, KEYSPACE, "m", "right").await;
+        split(&world, KEYSPACE, "m").await;
+        let mut session = Client::with_session();
+        let put = session.put_at(&world, 0, "a", "left", "eventual:one");
+        put.await.unwrap();
+        // The session's range ends, and its neighbour forgets that it never had those keys.
+        split(&world, KEYSPACE, "c").await;
+        for index in (0..=RANGE_ANCESTORS_MAX).rev() {
+            split(&world, KEYSPACE, &format!("m{index:02}")).await;
+        }
+        tokio::time::sleep(CONVERGENCE).await;
+        for (node, at) in ["linearizable", "session", "eventual:one", "stale"]
+            .into_iter()
+            .enumerate()
+        {
+            for (key, value) in [("m", "right"), ("a", "left")] {
+                let got = session.get(&world, node, key, at).await.unwrap();
+                assert_eq!(values(&got), [value], "{at}");
+            }
+        }
+        for at in ["linearizable", "eventual:one"] {
+            session.put_at(&world, 0, "m", at, at).await.unwrap();
+        }
     });
 }

@@ -1,0 +1,64 @@
+//! Bounds the writes that a range has inherited. The catalog records only a range's recent ancestors, so an old
+//! session token may name writes of an unrelated range. The session must not wait for those.
+
+use quorate_proto::internal::StartsAsked;
+use quorate_types::causal::Dots;
+use quorate_types::{NodeId, RangeId};
+
+use crate::error::EventualError;
+use crate::node::EventualNode;
+
+/// A hint can be delivered between the responses of its primary and its holder. The next round then finds it.
+const ROUNDS: usize = 2;
+
+impl EventualNode {
+    /// A superset of the dots that a range has inherited or will inherit, all of which it receives eventually.
+    /// `None` until [`EventualNode::learn_inherited_dots`] has succeeded.
+    pub fn inherited_dots(&self, range: RangeId) -> Option<Dots> {
+        self.inner
+            .copying
+            .inherited_dots
+            .lock()
+            .get(&range)
+            .cloned()
+    }
+
+    /// Asks all nodes for the dots that they have in a range, unless that was done before.
+    ///
+    /// # Errors
+    /// [`EventualError`] if a node is unreachable, or has not passed on the writes of an ancestor yet.
+    pub async fn learn_inherited_dots(&self, range: RangeId) -> Result<(), EventualError> {
+        let inner = &self.inner;
+        if inner.copying.inherited_dots.lock().contains_key(&range) {
+            return Ok(());
+        }
+        let placement = inner.placement(range)?;
+        let mut members = placement
+            .holders
+            .primaries
+            .iter()
+            .chain(&placement.holders.stand_ins);
+        let is_unreachable =
+            |node: &&NodeId| **node != inner.node && !inner.peers.reachable(**node);
+        if let Some(node) = members.find(is_unreachable) {
+            return Err(EventualError::Peer(format!("{node} is unreachable")));
+        }
+        let replica = inner.replica(range)?;
+        let request = StartsAsked {
+            merge: 0,
+            wants_dots: true,
+        };
+        let mut dots = Dots::new();
+        for _ in 0..ROUNDS {
+            for (node, report) in inner
+                .query_incarnations(&replica, &placement, request)
+                .await?
+            {
+                let too_old = || EventualError::Peer(format!("{node} runs an earlier version"));
+                dots.union(&Dots::from_bytes(&report.dots.ok_or_else(too_old)?)?);
+            }
+        }
+        inner.copying.inherited_dots.lock().insert(range, dots);
+        Ok(())
+    }
+}
