@@ -6,6 +6,7 @@
 
 pub(crate) mod batching;
 pub(crate) mod dedup;
+pub(crate) mod duplicates;
 pub(crate) mod estimates;
 pub(crate) mod folds;
 pub(crate) mod held_hints;
@@ -18,6 +19,7 @@ pub(crate) mod read;
 pub(crate) mod removal;
 pub(crate) mod replicate;
 pub(crate) mod replication_stats;
+mod retries;
 pub(crate) mod scan;
 pub mod staleness;
 pub(crate) mod write_observer;
@@ -220,6 +222,10 @@ impl EventualNode {
             Box::pin(inner.await_drained(&replica, &placement, request.first_deadline())).await;
         }
         let (mut known, session_missing) = self.fetch_session_state(request).await?;
+        let mut search = None;
+        if request.is_retry {
+            search = Box::pin(inner.search_attempts(request, &placement)).await?;
+        }
         if !inner.log.is_ready() {
             request.await_disk(inner.log.ready()).await?;
         }
@@ -250,7 +256,9 @@ impl EventualNode {
             known: &known,
             is_primary,
             required_copies: u8::try_from(required_copies).unwrap_or(u8::MAX),
-            fallback: collected.fallback(required_copies),
+            fallback: collected
+                .fallback(required_copies)
+                .max(search.as_ref().and_then(|it| it.fallback(&placement))),
         };
         let mut started = Instant::now();
         let mut strong = StrongOutcome::default();
@@ -262,6 +270,11 @@ impl EventualNode {
         } else {
             writer.store(None)?
         };
+        if let Some(search) = search.filter(|_| !applied.replayed && !applied.is_discarded) {
+            inner
+                .unconfirmed_retries
+                .add(search, &applied.record, request.author);
+        }
         let memory = rungs.iter().all(|rung| rung.memory) && !durability.folds;
         let pending_sync = match strong.met_rung {
             Some(_) => Some(durability.synced),

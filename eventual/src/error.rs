@@ -90,7 +90,7 @@ pub enum EventualError {
     /// This node cannot tell whether an earlier attempt was applied, for example because it restarted since.
     /// The outcome is unknown.
     #[error(
-        "the write was first attempted before this node started; whether it was applied is unknown"
+        "a node has restarted, or has forgotten the write, since its first attempt; whether it was applied is unknown"
     )]
     RetryUnknown,
     /// The request ID belongs to a different write. No effect.

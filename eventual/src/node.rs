@@ -35,6 +35,7 @@ use crate::anti_entropy::replica_moves::MoveState;
 use crate::chunks::Transfers;
 use crate::coordinator::batching::Lanes;
 use crate::coordinator::dedup::DedupTable;
+use crate::coordinator::duplicates::{self, UnconfirmedRetries};
 use crate::coordinator::estimates::Estimates;
 use crate::coordinator::folds::Folds;
 use crate::coordinator::held_hints::HeldHints;
@@ -128,6 +129,7 @@ pub(crate) struct Inner {
     pub(crate) copying: Copying,
     pub(crate) dedup: Mutex<DedupTable>,
     pub(crate) peer_writes: PeerWrites,
+    pub(crate) unconfirmed_retries: UnconfirmedRetries,
     pub(crate) folds: Folds,
     pub(crate) held_hints: HeldHints,
     pub(crate) leader_clocks: LeaderClocks,
@@ -218,6 +220,7 @@ impl EventualNode {
             committed_state,
         } = dependencies;
         let incarnation = next_incarnation(&log).await?;
+        let (unconfirmed_retries, retry_queue) = UnconfirmedRetries::new();
         let inner = Arc::new(Inner {
             node,
             incarnation,
@@ -234,6 +237,7 @@ impl EventualNode {
             copying: Copying::default(),
             dedup: Mutex::default(),
             peer_writes: PeerWrites::default(),
+            unconfirmed_retries,
             folds: Folds::default(),
             held_hints: HeldHints::default(),
             leader_clocks: LeaderClocks::new(),
@@ -272,6 +276,7 @@ impl EventualNode {
             tasks.push(repair::start(&inner));
             tasks.push(crate::anti_entropy::takeover::start(&inner));
         }
+        tasks.push(duplicates::start(&inner, retry_queue));
         drop(tasks);
         Ok(EventualNode { inner })
     }
@@ -489,7 +494,9 @@ impl Inner {
             .ok_or_else(|| EventualError::Peer("unknown request type".to_owned()))?;
         match request {
             Request::Stores(stores) => self.handle_stores_async(range, stores).await,
-            Request::Fetch(fetch) => self.handle_fetch(&replica, &placement, fetch).await,
+            Request::Fetch(fetch) => Ok(Response::Fetched(
+                self.handle_fetch(&replica, &placement, fetch).await?,
+            )),
             Request::HandOver(hand_over) => {
                 HintedHandoff::new(self)
                     .take_hand_over(&replica, primary, hand_over)
@@ -581,7 +588,7 @@ impl Inner {
         let steps = stores.stores.into_iter().map(|store| {
             let Store { key, deltas, .. } = store;
             if primary {
-                return Ok(Step::Accept { key, deltas });
+                return Ok(Step::accept(key, deltas));
             }
             if is_planted(Bug::HintsNotStored) {
                 return Ok(Step::StoreHints { hints: Vec::new() });

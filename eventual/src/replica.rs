@@ -246,7 +246,7 @@ impl Replica {
         changes: &mut Vec<Change>,
     ) -> Result<bool, EventualError> {
         match step {
-            Step::Accept { key, deltas } => {
+            Step::Accept { key, deltas, .. } => {
                 // Decode all deltas before the first one changes the clock.
                 let deltas = deltas.iter().map(Delta::decode);
                 let deltas = deltas.collect::<Result<Vec<_>, _>>()?;

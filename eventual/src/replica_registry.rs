@@ -119,7 +119,8 @@ impl Inner {
             counter: self.last_counter(range, ancestor_ids),
             committed_state: has_log.then(|| self.committed_state.clone()),
         };
-        let replica = Arc::new(Replica::open(opening, &self.log, &self.engine)?);
+        let remember = |write| self.peer_writes.record(range, [&write]);
+        let replica = Arc::new(Replica::open(opening, &self.log, &self.engine, &remember)?);
         // An earlier incarnation may have promised to share the counter, so assume that it did.
         if let Some(merge) = placement
             .as_ref()

@@ -5,6 +5,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
+use quorate_proto::internal::{Store, WriteIdentity};
 use quorate_types::causal::Dot;
 use quorate_types::{RangeId, RequestId, Timestamp};
 
@@ -30,6 +31,8 @@ pub(crate) struct AppliedRecord {
     pub(crate) removal: Option<Removal>,
     /// Whether the deltas were planned for the attempt of a ladder.
     pub(crate) is_ladder: bool,
+    /// Whether the log has applied them at that attempt.
+    pub(crate) is_committed: bool,
     /// Why the deltas may not replace all earlier writes.
     pub(crate) fallback: Option<Fallback>,
     /// The most copies that a rung required when it was planned. It has read no more primaries than that.
@@ -40,6 +43,20 @@ impl AppliedRecord {
     /// The deltas that commit the write to the log.
     pub(crate) fn log_deltas(&self) -> Vec<Bytes> {
         [&self.prerequisites[..], &self.deltas].concat()
+    }
+
+    /// The message that replicates the write.
+    pub(crate) fn to_store(&self, key: Bytes, identity: Option<WriteIdentity>) -> Store {
+        Store {
+            key,
+            deltas: self.deltas.clone(),
+            holders_wanted: u32::from(self.required_copies),
+            identity,
+            has_deleted_key: self.removal == Some(Removal::All),
+            is_ladder: self.is_ladder,
+            is_committed: self.is_committed,
+            fallback: self.fallback.map_or("", Fallback::as_str).to_owned(),
+        }
     }
 
     fn bytes(&self) -> usize {
@@ -121,6 +138,20 @@ impl DedupTable {
         }
     }
 
+    /// The write of a request, if an attempt has stored it.
+    pub(crate) fn get(&self, range: RangeId, id: RequestId, digest: u32) -> Option<&AppliedRecord> {
+        let known = self.known.get(&(range, id))?;
+        known.written.as_ref().filter(|_| known.digest == digest)
+    }
+
+    /// See [`AppliedRecord::is_committed`].
+    pub(crate) fn set_committed(&mut self, range: RangeId, id: RequestId) {
+        let known = self.known.get_mut(&(range, id));
+        if let Some(record) = known.and_then(|known| known.written.as_mut()) {
+            record.is_committed = true;
+        }
+    }
+
     /// Records that no forgotten write was first tried after `latest`, whatever its timestamp.
     pub(crate) fn limit_floor(&mut self, latest: Timestamp) {
         self.floor = self.floor.min(Some(latest));
@@ -183,6 +214,7 @@ mod tests {
             prerequisites: Vec::new(),
             removal: None,
             is_ladder: false,
+            is_committed: false,
             fallback: None,
             required_copies: 1,
         };

@@ -10,7 +10,6 @@ use quorate_types::causal::{
     Actor, Context, Delta, Dot, Dots, KeyState, Limits, Part, PlannedDelta, Update, WriteContext,
     WriteError, WriteSource, missing_concurrent_deltas, narrow_contexts, plan,
 };
-use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
 
 use super::WriteRequest;
@@ -104,17 +103,11 @@ impl LocalWriter<'_> {
                 .peer_writes
                 .find(request.range, self.placement, &request.key, it)
         });
-        let is_in_window = || {
-            // The clock may have been wrong when the node started, or when it forgot a write.
-            let now = inner.peers.expiry_clock().now;
-            let mut dedup = inner.dedup.lock();
-            dedup.limit_floor(now.saturating_add(CLOCK_OFFSET_MAX));
-            first_tried >= now.saturating_sub(inner.started.elapsed())
-                && dedup.is_in_window(first_tried)
-        };
         let stored = match elsewhere {
             Some(earlier) => record_of(earlier).and_then(|record| self.store_again(record, hold)),
-            None if request.update.is_repeatable() || is_in_window() => self.store_new(hold),
+            None if request.update.is_repeatable() || inner.remembers_writes_since(first_tried) => {
+                self.store_new(hold)
+            }
             None => Err(EventualError::RetryUnknown),
         };
         let record = stored
@@ -177,8 +170,8 @@ impl LocalWriter<'_> {
                 }
             }
             let later = self.later_values(&view, &committed);
-            if !later.is_empty() && fallback != Some(Fallback::Primaries) {
-                fallback = Some(Fallback::Retry);
+            if !later.is_empty() {
+                fallback = fallback.max(Some(Fallback::Retry));
             }
             let may_fold = has_amounts && !is_ladder && !inner.folds.is_deferred(&view, actor);
             let source = WriteSource {
@@ -214,6 +207,9 @@ impl LocalWriter<'_> {
             timestamp: request.timestamp,
             expiry: request.expiry,
             author: request.author,
+            identity: request
+                .identity(placement)
+                .filter(|_| request.may_restore_value()),
         };
         let mut written = if is_in_view {
             replica.write(&request.key, plan_deltas, stamp)?
@@ -245,6 +241,7 @@ impl LocalWriter<'_> {
                 prerequisites,
                 removal,
                 is_ladder,
+                is_committed: false,
                 fallback,
                 required_copies: self.required_copies,
             },
@@ -281,10 +278,7 @@ impl LocalWriter<'_> {
             hold.add(deltas.iter().map(|delta| delta.dot));
         }
         let (synced, mut state) = if is_in_view {
-            let step = Step::Accept {
-                key: key.clone(),
-                deltas: record.deltas.clone(),
-            };
+            let step = Step::accept(key.clone(), record.deltas.clone());
             (replica.submit_step(&step)?, replica.key_state(key)?)
         } else {
             let synced = replica.store_hints(key, &record.deltas, self.required_copies)?;
@@ -320,18 +314,11 @@ impl LocalWriter<'_> {
 
     /// The message that replicates the write.
     pub(super) fn to_store(&self, applied: &AppliedWrite) -> Store {
-        let record = &applied.record;
+        let identity = self.request.identity(self.placement);
+        let identity = identity.filter(|_| !applied.is_discarded);
         Store {
-            key: self.request.key.clone(),
-            deltas: record.deltas.clone(),
             holders_wanted: u32::from(self.required_copies),
-            identity: self
-                .request
-                .identity(self.placement)
-                .filter(|_| !applied.is_discarded),
-            has_deleted_key: record.removal == Some(Removal::All),
-            is_ladder: record.is_ladder,
-            fallback: record.fallback.map_or("", Fallback::as_str).to_owned(),
+            ..applied.record.to_store(self.request.key.clone(), identity)
         }
     }
 
@@ -435,6 +422,7 @@ fn record_of(store: Store) -> Result<AppliedRecord, EventualError> {
         prerequisites: Vec::new(),
         removal: store.has_deleted_key.then_some(Removal::All),
         is_ladder: store.is_ladder,
+        is_committed: store.is_committed,
         fallback: Fallback::from_name(&store.fallback),
         required_copies: u8::try_from(store.holders_wanted).unwrap_or(u8::MAX),
     })

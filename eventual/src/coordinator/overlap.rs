@@ -30,14 +30,15 @@ const FLAPPING_TIMEOUT: Duration = Duration::from_millis(4);
 pub(super) const REACHABILITY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why a request may have missed an earlier write, or may be missed by a later request, at an overlapping level.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Of several, a receipt reports the greatest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fallback {
-    /// Fewer primaries responded than the level requires.
-    Primaries,
-    /// A retry kept values that were written since its first attempt.
-    Retry,
     /// The range's leader did not respond. Eventual quorums still overlap each other.
     Leader,
+    /// A retry kept values that were written since its first attempt, or could not ask all primaries for that attempt.
+    Retry,
+    /// Fewer primaries responded than the level requires.
+    Primaries,
 }
 
 impl Fallback {

@@ -18,7 +18,7 @@ use quorate_proto::internal::{
     eventual_response::Response,
 };
 use quorate_types::causal::{Dots, KeyState};
-use quorate_types::{Copies, NodeId, RangeId};
+use quorate_types::{Copies, NodeId, RangeId, Timestamp};
 use tokio::time::Instant;
 
 use crate::coordinator::overlap::{Fallback, REACHABILITY_INTERVAL};
@@ -227,7 +227,7 @@ impl Inner {
     }
 
     /// Reads a key on a peer.
-    async fn fetch(
+    pub(super) async fn fetch(
         &self,
         to: NodeId,
         range: RangeId,
@@ -254,7 +254,7 @@ impl Inner {
         replica: &Replica,
         placement: &RangePlacement,
         fetch: Fetch,
-    ) -> Result<Response, EventualError> {
+    ) -> Result<Fetched, EventualError> {
         let (range, key) = (replica.range, &fetch.key[..]);
         let primary = placement.holders.is_primary(self.node);
         let timeout = Duration::from_millis(fetch.catch_up_ms.into());
@@ -268,17 +268,22 @@ impl Inner {
             let missing = missing_from_hints(state.as_ref(), &wanted);
             (state, missing)
         };
-        let earlier = fetch
-            .write
-            .and_then(|write| self.peer_writes.find(range, placement, key, write));
-        Ok(Response::Fetched(Fetched {
+        let is_retry = fetch.first_tried != 0;
+        let earlier = fetch.write.and_then(|write| {
+            let own = is_retry.then(|| self.own_attempt(range, placement, &fetch.key, write));
+            own.flatten()
+                .or_else(|| self.peer_writes.find(range, placement, key, write))
+        });
+        Ok(Fetched {
             primary,
             state: state.map(|state| state.encode()).unwrap_or_default(),
             tentative: primary && replica.has_row(key)?,
             missing: Some(dots_to_wire(&missing)),
             is_caught_up,
             earlier_attempt: earlier.map(Box::new),
-        }))
+            may_have_forgotten: is_retry
+                && !self.remembers_writes_since(Timestamp(fetch.first_tried)),
+        })
     }
 }
 
@@ -479,6 +484,7 @@ impl ReadOperation {
             wanted: dots_to_wire(&wanted),
             catch_up_ms: self.catch_up_ms,
             write: self.write,
+            first_tried: 0,
         };
         self.pending.push(Box::pin(async move {
             let response = inner.fetch(to, range, fetch).await;

@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 
 use quorate_proto::changes;
 use quorate_proto::internal::{self as wire, Command, LadderOutcome, command::Operation};
-use quorate_types::Revision;
 use quorate_types::causal::{Delta, Dot, Dots, KeyState, Update, WriteError};
+use quorate_types::{RangeId, RequestId, Revision};
 use tokio::time::Instant;
 
 use crate::coordinator::StrongOutcome;
-use crate::coordinator::dedup::AppliedRecord;
+use crate::coordinator::dedup::{AppliedRecord, DedupTable};
 use crate::coordinator::local::{AppliedWrite, LocalWriter, Stored, decode_all};
 use crate::coordinator::removal::Removal;
 use crate::error::EventualError;
@@ -59,6 +59,10 @@ impl LocalWriter<'_> {
         (applied.replayed, applied.is_discarded) = (replayed, is_discarded);
         strong.is_reused = outcome.is_reused && is_discarded;
         if strong.met_rung.is_some() {
+            if !is_discarded {
+                applied.record.is_committed = true;
+                self.update_dedup(DedupTable::set_committed);
+            }
             self.report_committed(&mut applied, &outcome)?;
         }
         Ok((applied, durability))
@@ -196,11 +200,7 @@ impl LocalWriter<'_> {
         };
         if is_discarded {
             record.deltas = dots.iter().map(|dot| Delta::no_op(*dot).encode()).collect();
-            if let Some((id, _)) = self.request.request_id {
-                let mut dedup = self.inner.dedup.lock();
-                let range = dedup.range_of(self.request.range, &self.placement.ancestors, id);
-                dedup.remove(range, id);
-            }
+            self.update_dedup(DedupTable::remove);
             self.replica.submit_step(&delete_hints)?;
         }
         let published = self.store_again(record, None)?;
@@ -209,6 +209,15 @@ impl LocalWriter<'_> {
             self.replica.submit_step(&delete_hints)?;
         }
         Ok(published)
+    }
+
+    /// Changes this write's entry in the coordinator's table of request IDs.
+    fn update_dedup(&self, update: fn(&mut DedupTable, RangeId, RequestId)) {
+        if let Some((id, _)) = self.request.request_id {
+            let mut dedup = self.inner.dedup.lock();
+            let range = dedup.range_of(self.request.range, &self.placement.ancestors, id);
+            update(&mut dedup, range, id);
+        }
     }
 
     /// Replaces the coordinator's result with the log's.

@@ -1,6 +1,7 @@
 //! Writes that this node coordinates: plans their deltas, assigns dots, and applies them as one step.
 
 use bytes::Bytes;
+use quorate_proto::internal::WriteIdentity;
 use quorate_types::causal::{Actor, Delta, Dot, Dots, KeyState, PlannedDelta};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, Timestamp};
@@ -16,6 +17,8 @@ pub(crate) struct WriteMetadata {
     pub(crate) timestamp: Timestamp,
     pub(crate) expiry: Option<Timestamp>,
     pub(crate) author: Author,
+    /// Recorded in the WAL of a primary.
+    pub(crate) identity: Option<WriteIdentity>,
 }
 
 /// A write that its coordinator has assigned dots to and applied.
@@ -61,6 +64,7 @@ impl Replica {
         let step = Step::Accept {
             key: key.clone(),
             deltas: encoded.clone(),
+            identity: stamp.identity,
         };
         let (done, synced) = SyncHandle::pair();
         self.write_step(state, &step, changes, &mut entries);

@@ -3,6 +3,7 @@
 //! Each entry starts with its kind (one byte). Lengths are `u32`, big-endian.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use quorate_proto::internal::WriteIdentity;
 use quorate_types::causal::{Actor, Dot};
 use quorate_types::{NodeId, Timestamp};
 
@@ -27,6 +28,10 @@ const FIRST_FRAGMENT: u8 = 15;
 const FRAGMENT: u8 = 16;
 /// Written from cluster version 9 on.
 const BEGIN_COPY: u8 = 17;
+/// Written from cluster version 10 on.
+const ACCEPT_WITH_IDENTITY: u8 = 18;
+/// Size of a write's identity.
+const IDENTITY_BYTES: usize = 20;
 /// Size of the kind and the length in a first fragment.
 const FRAGMENT_HEADER_BYTES: usize = 9;
 
@@ -53,6 +58,8 @@ pub enum Step {
         key: Bytes,
         /// Its deltas, encoded: one, or all parts of a typed update.
         deltas: Vec<Bytes>,
+        /// At its coordinator, which must recognize a retry after a crash: the request.
+        identity: Option<WriteIdentity>,
     },
     /// Joins a peer's state of a key.
     Join {
@@ -157,6 +164,14 @@ fn take_dot(from: &mut Bytes) -> Option<Dot> {
     Some(Dot::new(Actor { disk, start }, counter))
 }
 
+fn take_identity(from: &mut Bytes) -> Option<WriteIdentity> {
+    Some(WriteIdentity {
+        client: from.try_get_u64().ok()?,
+        sequence: from.try_get_u64().ok()?,
+        digest: from.try_get_u32().ok()?,
+    })
+}
+
 /// Reads a counted list. Does not preallocate, so a corrupt count cannot exhaust memory.
 fn take_list<T>(from: &mut Bytes, take: impl Fn(&mut Bytes) -> Option<T>) -> Option<Vec<T>> {
     let count = from.try_get_u32().ok()?;
@@ -251,17 +266,25 @@ impl Reassembly {
 }
 
 impl Step {
+    /// A step that applies a write without its identity.
+    pub const fn accept(key: Bytes, deltas: Vec<Bytes>) -> Step {
+        Step::Accept {
+            key,
+            deltas,
+            identity: None,
+        }
+    }
+
     /// Steps that accept these pairs of a key and a delta. Consecutive deltas of one key share a
     /// step, which rewrites its record once.
     pub fn accept_each(writes: impl IntoIterator<Item = (Bytes, Bytes)>) -> Vec<Step> {
         let mut steps = Vec::new();
         for (key, delta) in writes {
             match steps.last_mut() {
-                Some(Step::Accept { key: last, deltas }) if *last == key => deltas.push(delta),
-                _ => steps.push(Step::Accept {
-                    key,
-                    deltas: vec![delta],
-                }),
+                Some(Step::Accept {
+                    key: last, deltas, ..
+                }) if *last == key => deltas.push(delta),
+                _ => steps.push(Step::accept(key, vec![delta])),
             }
         }
         steps
@@ -271,10 +294,21 @@ impl Step {
     pub fn encode(&self) -> Bytes {
         let mut to = BytesMut::new();
         match self {
-            Step::Accept { key, deltas } => {
+            Step::Accept {
+                key,
+                deltas,
+                identity,
+            } => {
                 let bytes: usize = deltas.iter().map(|delta| 4 + delta.len()).sum();
-                to.reserve(9 + key.len() + bytes);
-                to.put_u8(ACCEPT);
+                to.reserve(9 + IDENTITY_BYTES + key.len() + bytes);
+                if let Some(identity) = identity {
+                    to.put_u8(ACCEPT_WITH_IDENTITY);
+                    to.put_u64(identity.client);
+                    to.put_u64(identity.sequence);
+                    to.put_u32(identity.digest);
+                } else {
+                    to.put_u8(ACCEPT);
+                }
                 put_bytes(&mut to, key);
                 put_count(&mut to, deltas.len());
                 for delta in deltas {
@@ -357,7 +391,9 @@ impl Step {
     /// Decodes the output of [`Step::encode`]; `None` if the input is malformed.
     pub fn decode(mut from: Bytes) -> Option<Step> {
         let step = match from.try_get_u8().ok()? {
-            ACCEPT => Step::Accept {
+            ACCEPT => Step::accept(take_bytes(&mut from)?, take_list(&mut from, take_bytes)?),
+            ACCEPT_WITH_IDENTITY => Step::Accept {
+                identity: Some(take_identity(&mut from)?),
                 key: take_bytes(&mut from)?,
                 deltas: take_list(&mut from, take_bytes)?,
             },
@@ -443,9 +479,15 @@ mod tests {
         let (key, other) = (Bytes::from_static(b"key"), Bytes::from_static(b"other"));
         let steps = [
             Step::BeginCopy,
+            Step::accept(key.clone(), vec![other.clone(), other.clone()]),
             Step::Accept {
                 key: key.clone(),
-                deltas: vec![other.clone(), other.clone()],
+                deltas: vec![other.clone()],
+                identity: Some(WriteIdentity {
+                    client: 1,
+                    sequence: 2,
+                    digest: 3,
+                }),
             },
             Step::Join {
                 key: key.clone(),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
+use quorate_proto::internal::Store;
 use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::{Engine, Position};
 use quorate_storage::log::{LogId, NodeLog};
@@ -41,11 +42,13 @@ pub(crate) struct OpenParams {
 }
 
 impl Replica {
-    /// Opens this node's replica of a range, and replays the WAL entries that the table lacks.
+    /// Opens this node's replica of a range, and replays the WAL entries that the table lacks. Passes the
+    /// replayed writes that have an identity to `on_write`.
     pub(crate) fn open(
         params: OpenParams,
         log: &NodeLog,
         engine: &Engine,
+        on_write: &dyn Fn(Store),
     ) -> Result<Replica, EventualError> {
         let OpenParams {
             range,
@@ -95,7 +98,7 @@ impl Replica {
             table,
         };
         replica.load_hints()?;
-        replica.replay()?;
+        replica.replay(on_write)?;
         Ok(replica)
     }
 
@@ -113,7 +116,7 @@ impl Replica {
 
     /// Replays the entries after the table's position. If the table is ahead of the WAL (it was flushed
     /// before the WAL was synced, and the power failed), the WAL continues after the table's position.
-    fn replay(&self) -> Result<(), EventualError> {
+    fn replay(&self, on_write: &dyn Fn(Store)) -> Result<(), EventualError> {
         let mut state = self.state.lock();
         let durable = state.index;
         if durable == 0 && self.log.purged().is_some() {
@@ -148,6 +151,20 @@ impl Replica {
                     index: entry.index,
                 };
                 self.table.apply(position, changes);
+                if let Step::Accept {
+                    key,
+                    deltas,
+                    identity: identity @ Some(_),
+                } = step
+                {
+                    on_write(Store {
+                        key,
+                        deltas,
+                        identity,
+                        holders_wanted: 1,
+                        ..Store::default()
+                    });
+                }
             }
             state.index = next - 1;
         }

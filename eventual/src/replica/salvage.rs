@@ -38,7 +38,7 @@ impl SalvagedRange {
             counter: 0,
             committed_state: has_log.then(|| Arc::new(NoLogs) as Arc<dyn CommittedState>),
         };
-        let replica = Replica::open(params, log, engine)?;
+        let replica = Replica::open(params, log, engine, &drop)?;
         // The ancestor that an unfinished copy comes from is still on the disk.
         Ok((!replica.is_copy()).then_some(SalvagedRange(replica)))
     }

@@ -21,6 +21,7 @@ mod network;
 mod oracle;
 mod planted_bugs;
 mod regressions;
+mod retries;
 mod run;
 mod storm;
 mod world;

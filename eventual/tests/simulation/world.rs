@@ -32,6 +32,8 @@ pub const PRIMARIES: usize = 3;
 pub const SIBLINGS: RangeId = RangeId(1);
 pub const COUNTERS: RangeId = RangeId(2);
 pub const SETS: RangeId = RangeId(3);
+/// A key of [`SIBLINGS`] whose range the nodes can look up.
+pub const RETRIED_KEY: &[u8] = b"retried";
 /// Maximum simulated time for the cluster to recover.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum time for a catalog change to reach a node.
@@ -115,6 +117,10 @@ impl Placements for Catalog {
 
     fn was_dropped(&self, _: RangeId) -> bool {
         false
+    }
+
+    fn range_of(&self, key: &[u8]) -> Option<RangeId> {
+        (key == RETRIED_KEY).then_some(SIBLINGS)
     }
 }
 

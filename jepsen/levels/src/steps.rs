@@ -43,6 +43,8 @@ const LOG_READ_LADDERS: [&str; 8] = [
 const LEASE_TTL: Duration = Duration::from_secs(24 * 3600);
 /// More separate writes than a session token can list exactly.
 const LONG_SESSION_WRITES: usize = 18;
+/// Long enough for two calls of another client.
+const RETRY_DELAY: Duration = Duration::from_millis(400);
 
 impl Worker {
     /// Makes one random call, or a few that belong together.
@@ -254,6 +256,32 @@ impl Worker {
             self.call(Request::new(Keyspace::Values, "", action, LINEARIZABLE))
                 .await;
         }
+    }
+
+    /// Puts a new key at `node`, and loses the response. Before the client retries at the next node, `other` reads
+    /// and deletes the key at the first. This worker must have made no other call.
+    pub async fn delete_between_attempts(mut self, mut other: Worker, node: u64) {
+        self.home = Some(node);
+        let value = self.workload.unique();
+        let key = format!("{}/retried-{value}", DIRECTORIES[0]);
+        let request = |action| Request::new(Keyspace::Values, &key, action, ONE);
+        let put = self.call(Request {
+            loss: Some(RETRY_DELAY),
+            ..request(Action::Put(value))
+        });
+        let delete = async {
+            tokio::time::sleep(RETRY_DELAY / 2).await;
+            for action in [Action::Get, Action::Delete] {
+                other
+                    .call(Request {
+                        in_session: true,
+                        pinned_to: Some(node),
+                        ..request(action)
+                    })
+                    .await;
+            }
+        };
+        tokio::join!(put, delete);
     }
 
     /// Keeps a watch open for `duration`. It starts at `node` if this worker has made no other call.

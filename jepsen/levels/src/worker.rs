@@ -159,7 +159,9 @@ fn failure(error: &ClientError, call: &Call, elapsed: Duration) -> Failure {
         // A watch starts up to half the history in the past.
         Some(Reason::RevisionCollected) => elapsed > HISTORY / 2,
         // A node that has restarted since the request was sent cannot rule out a duplicate.
-        Some(Reason::BelowWindow) => call.operation == "increment",
+        Some(Reason::BelowWindow) => {
+            call.operation == "increment" || call.retried && call.ladder != "linearizable"
+        }
         Some(
             Reason::NotCaughtUp
             | Reason::StalenessExceeded

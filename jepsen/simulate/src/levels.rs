@@ -286,6 +286,14 @@ impl Run {
             self.enter(Health::Isolated(node));
             self.burst().await;
             self.worker().long_session(node, other).await;
+            for first in [
+                node,
+                node_id((at + self.world.len() - 1) % self.world.len()).0,
+            ] {
+                self.worker()
+                    .delete_between_attempts(self.worker(), first)
+                    .await;
+            }
             self.burst().await;
         };
         join(watch, load).await;

@@ -714,7 +714,7 @@ type Receipt struct {
 	ByLease bool `protobuf:"varint,22,opt,name=by_lease,json=byLease,proto3" json:"by_lease,omitempty"`
 	// Why an eventual request may have missed an earlier write, or may be missed by a later request, although
 	// their levels overlap; empty: it did not fall back. "primaries": too few primaries responded. "leader": the
-	// range's leader did not respond. "retry": a retry kept values that were written since its first attempt.
+	// range's leader did not respond. "retry": a retry kept newer values, or could not ask all primaries.
 	Fallback string `protobuf:"bytes,23,opt,name=fallback,proto3" json:"fallback,omitempty"`
 	// The fields that the request set but that had no effect, each as "FIELD: reason".
 	Ignored       []string `protobuf:"bytes,24,rep,name=ignored,proto3" json:"ignored,omitempty"`

@@ -43,7 +43,7 @@ fn replicas(has_log: bool) -> (Arc<Replica>, Arc<Replica>) {
             counter: 0,
             committed_state: has_log.then(|| Arc::new(NoLogs) as Arc<dyn CommittedState>),
         };
-        let replica = Replica::open(params, &log, &engine).unwrap();
+        let replica = Replica::open(params, &log, &engine, &drop).unwrap();
         assert!(!replica.build_tree_step().unwrap());
         Arc::new(replica)
     };

@@ -312,3 +312,26 @@ fn a_watch_is_ordered_complete_and_live() {
         ["watch-order"; 3]
     );
 }
+
+#[test]
+fn a_retry_restores_no_deleted_value() {
+    let check = |health, values: &[i64]| {
+        let slow = Call {
+            retried: true,
+            end_ns: 4 * SECOND_NS,
+            ..put(1, One, 1)
+        };
+        let delete = write(3, One, None, Replaces::Context(vec![1]));
+        let last = during(Health::Converged, get(5, All, values));
+        broken(&[during(health, slow), get(2, One, &[1]), delete, last])
+    };
+    let isolated = Health::Isolated(1);
+    assert_eq!(
+        [
+            check(isolated, &[]),
+            check(isolated, &[1]),
+            check(Health::Faulty, &[1])
+        ],
+        ["", "safe-retry", ""]
+    );
+}

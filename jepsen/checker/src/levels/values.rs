@@ -47,15 +47,30 @@ impl Version<'_> {
 
     /// The guarantee by which this write replaces `old`, if there is one.
     pub(super) fn must_replace(&self, old: &Self) -> Option<Guarantee> {
-        let guarantee = match &self.write.replaces {
-            Replaces::All => old.visible_to(self.call),
-            Replaces::Only(values) => old.visible_to(self.call).filter(|_| old.is_in(values)),
-            Replaces::Context(values) => old.is_in(values).then_some(Guarantee::Causality),
-        }?;
+        let guarantee = self.must_replace_a_copy(old)?;
         // On a healthy cluster, every attempt has reached its replicas when the call returns.
         let sees_all_copies =
             guarantee == Guarantee::OneCopy && old.call.period.health == Health::Healthy;
         (old.call.applies_once() || sees_all_copies).then_some(guarantee)
+    }
+
+    /// The guarantee by which this write replaces at least one of the copies that the attempts of `old` have stored.
+    fn must_replace_a_copy(&self, old: &Self) -> Option<Guarantee> {
+        match &self.write.replaces {
+            Replaces::All => old.visible_to(self.call),
+            Replaces::Only(values) => old.visible_to(self.call).filter(|_| old.is_in(values)),
+            Replaces::Context(values) => old.is_in(values).then_some(Guarantee::Causality),
+        }
+    }
+
+    /// Whether this write replaces all copies of `old` once the cluster has converged. A restart can make nodes
+    /// forget which copies belong together, and the copy of a ladder may be the log's.
+    fn must_replace_retry(&self, old: &Self) -> bool {
+        let has_no_restart =
+            |call: &Call| matches!(call.period.health, Health::Healthy | Health::Isolated(_));
+        has_no_restart(old.call)
+            && !old.call.ladder.starts_with("linearizable")
+            && self.must_replace_a_copy(old).is_some()
     }
 
     pub(super) fn may_replace(&self, old: &Self) -> bool {
@@ -187,7 +202,14 @@ impl<'a> Response<'a, '_> {
         let shown = self.versions.iter().filter(|it| self.shows(it));
         let mut pairs = shown.flat_map(|old| self.versions.iter().map(move |new| (old, new)));
         pairs.find_map(|(old, new)| {
-            let replaced = new.must_replace(old)?;
+            let Some(replaced) = new.must_replace(old) else {
+                let is_restored = self.call.period.health == Health::Converged
+                    && new.call.precedes(self.call)
+                    && new.must_replace_retry(old);
+                let (summary, calls) =
+                    ("a retry restored a value", [old.call, new.call, self.call]);
+                return is_restored.then(|| Violation::new(Guarantee::SafeRetry, summary, &calls));
+            };
             let guarantee = if self.shows(new) && self.call.is_atomic() {
                 replaced
             } else {

@@ -158,3 +158,100 @@ fn a_retry_reports_that_its_first_attempt_read_no_quorum() {
         assert_eq!((receipt.rung, receipt.fallback.as_str()), (0, "primaries"));
     });
 }
+
+/// Calls `test` with each kind of keyspace, a write, and the write that removes its value.
+fn with_each_removal(seed: u64, test: impl AsyncFn(&Keyspace<'_>, &str, &Update, &Update)) {
+    let element = || vec!["v".into()];
+    for (mode, conflict, write, removal) in [
+        ("mixed", "siblings", put("v"), Update::Delete),
+        ("eventual", "last_write_wins", put("v"), Update::Delete),
+        (
+            "mixed",
+            "set",
+            Update::Add(element()),
+            Update::Remove(element()),
+        ),
+    ] {
+        with_cluster(seed, async |world| {
+            let keyspace = Keyspace::create(&world, mode, conflict).await;
+            test(&keyspace, "eventual:one", &write, &removal).await;
+            if mode == "mixed" {
+                test(&keyspace, LADDER, &write, &removal).await;
+            }
+        });
+    }
+}
+
+/// The ID of a retry that is sent now.
+fn retry_of(keyspace: &Keyspace<'_>, id: v1::RequestId) -> v1::RequestId {
+    let age_us = keyspace.world.nodes[0].now().0 - id.first_tried;
+    v1::RequestId {
+        retry_age_us: Some(age_us.max(1)),
+        ..id
+    }
+}
+
+#[test]
+fn a_retry_at_a_node_that_missed_its_first_attempt_restores_no_value() {
+    with_each_removal(27, async |keyspace, at, write, removal| {
+        let (id, lagging) = (keyspace.new_id(), keyspace.followers[0]);
+        keyspace.world.isolate(lagging);
+        sleep(SETTLE).await;
+        keyspace
+            .send(keyspace.leader, at, write.clone(), at, id)
+            .await
+            .unwrap();
+        keyspace
+            .write(keyspace.leader, at, removal.clone(), "eventual:quorum")
+            .await;
+        assert_eq!(keyspace.settled(at).await, [""; 0]);
+        let retry = keyspace
+            .send(lagging, at, write.clone(), at, retry_of(keyspace, id))
+            .await;
+        assert!(retry.unwrap().receipt.replayed, "{at}");
+        assert_eq!(
+            keyspace.read(lagging, at, "eventual:one").await,
+            [""; 0],
+            "{at}"
+        );
+        assert_eq!(keyspace.settled(at).await, [""; 0], "{at}");
+    });
+}
+
+#[test]
+fn attempts_on_both_sides_of_a_partition_are_removed_together() {
+    with_each_removal(28, async |keyspace, at, write, removal| {
+        let (majority, isolated) = (keyspace.leader, keyspace.followers[0]);
+        for (first, second, remover) in [
+            (majority, isolated, Some(majority)),
+            (majority, isolated, Some(isolated)),
+            (isolated, majority, Some(majority)),
+            (majority, isolated, None),
+        ] {
+            let key = format!("{at}: {first}, then {second}, removed at {remover:?}");
+            keyspace.world.isolate(isolated);
+            sleep(SETTLE).await;
+            let id = keyspace.new_id();
+            let first = keyspace
+                .send(first, &key, write.clone(), at, id)
+                .await
+                .unwrap();
+            let retry = keyspace
+                .send(second, &key, write.clone(), at, retry_of(keyspace, id))
+                .await
+                .unwrap();
+            assert!(
+                retry.is_linearizable() || retry.receipt.fallback == "retry",
+                "{key}: {retry:?}"
+            );
+            if let Some(node) = remover {
+                keyspace
+                    .write(node, &key, removal.clone(), "eventual:one")
+                    .await;
+            }
+            // Only the log's own order can remove what it has applied.
+            let is_kept = remover.is_none() || remover == Some(isolated) && first.is_linearizable();
+            assert_eq!(!keyspace.settled(&key).await.is_empty(), is_kept, "{key}");
+        }
+    });
+}

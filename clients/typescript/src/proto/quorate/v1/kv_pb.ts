@@ -386,7 +386,7 @@ export type Receipt = Message<"quorate.v1.Receipt"> & {
   /**
    * Why an eventual request may have missed an earlier write, or may be missed by a later request, although
    * their levels overlap; empty: it did not fall back. "primaries": too few primaries responded. "leader": the
-   * range's leader did not respond. "retry": a retry kept values that were written since its first attempt.
+   * range's leader did not respond. "retry": a retry kept newer values, or could not ask all primaries.
    *
    * @generated from field: string fallback = 23;
    */

@@ -1,0 +1,193 @@
+//! Searches for the earlier attempts of a retry. A delete leaves no tombstone, so a second write with a new dot
+//! would restore a value that another client has deleted since the first.
+//!
+//! The coordinator asks the reachable primaries before it stores the retry:
+//!
+//! - One has an attempt: the retry is that write, with its dots.
+//! - None has, and one may have forgotten it: the outcome is unknown.
+//! - Otherwise the retry is a new write. `duplicates` then asks the remaining nodes.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use quorate_proto::internal::{Fetch, Fetched, Store, WriteIdentity};
+use quorate_types::causal::{KeyState, Update};
+use quorate_types::limits::CLOCK_OFFSET_MAX;
+use quorate_types::{ClientId, NodeId, RangeId, RequestId, Timestamp};
+use tokio::time::Instant;
+
+use super::WriteRequest;
+use super::overlap::Fallback;
+use crate::dependencies::RangePlacement;
+use crate::error::EventualError;
+use crate::node::Inner;
+
+/// Longest wait of a retry for the primaries, in addition to the round trip to the farthest one.
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// A search that has found no earlier attempt so far.
+pub(super) struct AttemptSearch {
+    /// The request that asks a node for the attempt.
+    pub(super) fetch: Fetch,
+    /// The other nodes that have not responded to it.
+    pub(super) remaining: Vec<NodeId>,
+}
+
+impl AttemptSearch {
+    /// What the retry's receipt must report.
+    pub(super) fn fallback(&self, placement: &RangePlacement) -> Option<Fallback> {
+        let is_primary = |node: &NodeId| placement.holders.is_primary(*node);
+        self.remaining
+            .iter()
+            .any(is_primary)
+            .then_some(Fallback::Retry)
+    }
+}
+
+impl WriteRequest {
+    /// Whether a coordinator applies it without knowing its earlier attempts, and it may add a value.
+    pub(super) fn may_restore_value(&self) -> bool {
+        self.is_from_client()
+            && self.update.is_repeatable()
+            && !matches!(self.update, Update::Delete | Update::Remove(_))
+    }
+
+    /// Whether it is a put whose value is live in an encoded state.
+    fn has_value_in(&self, state: &Bytes) -> bool {
+        let (Update::Put(value), Ok(state)) = (&self.update, KeyState::decode(state)) else {
+            return false;
+        };
+        state.live().any(|(_, live)| live.payload == value)
+    }
+}
+
+impl Inner {
+    /// Asks the primaries for an earlier attempt of a retry, and records it in `peer_writes`. Returns `None` if the
+    /// attempt was found or does not matter.
+    ///
+    /// # Errors
+    /// [`EventualError::RetryUnknown`] if the attempt may have been deleted, and no node will ever report it.
+    pub(super) async fn search_attempts(
+        &self,
+        request: &WriteRequest,
+        placement: &RangePlacement,
+    ) -> Result<Option<AttemptSearch>, EventualError> {
+        let (range, key, holders) = (request.range, &request.key, &placement.holders);
+        let identity = request
+            .identity(placement)
+            .filter(|_| request.may_restore_value());
+        let Some((identity, (_, first_tried))) = identity.zip(request.request_id) else {
+            return Ok(None);
+        };
+        if self.own_attempt(range, placement, key, identity).is_some()
+            || self
+                .peer_writes
+                .find(range, placement, key, identity)
+                .is_some()
+        {
+            return Ok(None);
+        }
+        let fetch = Fetch {
+            key: key.clone(),
+            write: Some(identity),
+            first_tried: first_tried.0,
+            ..Fetch::default()
+        };
+        let members = holders.primaries.iter().chain(&holders.stand_ins).copied();
+        let mut remaining: Vec<NodeId> = members.filter(|node| *node != self.node).collect();
+        // A local level stays in its region.
+        let may_ask = |node: &NodeId| {
+            let mut rungs = request.rungs.iter();
+            !request.strong.is_empty()
+                || rungs.any(|rung| holders.counts(rung.copies, self.node, *node))
+        };
+        let asked: Vec<NodeId> = holders.primaries.iter().copied().filter(may_ask).collect();
+        let farthest = asked.iter().map(|node| self.peers.distance(*node)).max();
+        let now = Instant::now();
+        let deadline = now
+            + (SEARCH_TIMEOUT + farthest.unwrap_or_default())
+                .min((request.first_deadline() - now) / 4);
+        let (mut is_forgotten, mut has_value) = (false, false);
+        let mut responses = self.fetch_from(asked, range, &fetch);
+        while let Ok(Some(response)) = tokio::time::timeout_at(deadline, responses.next()).await {
+            let Some((node, fetched)) = response else {
+                continue;
+            };
+            if fetched.earlier_attempt.is_some() {
+                return Ok(None);
+            }
+            remaining.retain(|other| *other != node);
+            is_forgotten |= fetched.may_have_forgotten;
+            has_value |= request.has_value_in(&fetched.state);
+        }
+        drop(responses);
+        let search = AttemptSearch { fetch, remaining };
+        // A put of a value that is still live restores nothing, and the log knows the request IDs of ladders.
+        let is_safe = has_value || !request.strong.is_empty();
+        if is_forgotten && !is_safe && search.fallback(placement).is_none() {
+            return Err(EventualError::RetryUnknown);
+        }
+        Ok(Some(search))
+    }
+
+    /// Sends `fetch` to those of `nodes` that are reachable, which may include this one. Yields `None` for each
+    /// that fails.
+    pub(super) fn fetch_from<'a>(
+        &'a self,
+        nodes: Vec<NodeId>,
+        range: RangeId,
+        fetch: &'a Fetch,
+    ) -> FuturesUnordered<impl Future<Output = Option<(NodeId, Fetched)>> + 'a> {
+        let fetch_at = move |node| async move {
+            let fetched = if node == self.node {
+                let (replica, placement) = (self.replica(range).ok()?, self.placement(range).ok()?);
+                self.handle_fetch(&replica, &placement, fetch.clone())
+                    .await
+                    .ok()?
+            } else {
+                self.fetch(node, range, fetch.clone()).await.ok()?
+            };
+            Some((node, fetched))
+        };
+        let is_reachable = |node: &NodeId| *node == self.node || self.peers.reachable(*node);
+        nodes
+            .into_iter()
+            .filter(is_reachable)
+            .map(fetch_at)
+            .collect()
+    }
+
+    /// The attempt of a write that this incarnation has coordinated, unless it is a ladder that waits for the log.
+    pub(super) fn own_attempt(
+        &self,
+        range: RangeId,
+        placement: &RangePlacement,
+        key: &Bytes,
+        identity: WriteIdentity,
+    ) -> Option<Store> {
+        let id = RequestId {
+            client: ClientId(identity.client),
+            sequence: identity.sequence,
+        };
+        // Locked first, because a ladder discards its deltas before it releases them.
+        let dedup = self.dedup.lock();
+        let record = dedup.get(
+            dedup.range_of(range, &placement.ancestors, id),
+            id,
+            identity.digest,
+        )?;
+        let is_released = self.held_hints.is_released(key, record.dot);
+        is_released.then(|| record.to_store(key.clone(), Some(identity)))
+    }
+
+    /// Whether this node would remember a write that was first tried at that time, had it coordinated it.
+    pub(super) fn remembers_writes_since(&self, first_tried: Timestamp) -> bool {
+        // The clock may have been wrong when the node started, or when it forgot a write.
+        let now = self.peers.expiry_clock().now;
+        let mut dedup = self.dedup.lock();
+        dedup.limit_floor(now.saturating_add(CLOCK_OFFSET_MAX));
+        first_tried >= now.saturating_sub(self.started.elapsed()) && dedup.is_in_window(first_tried)
+    }
+}
