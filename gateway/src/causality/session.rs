@@ -5,6 +5,7 @@
 //! session has seen in either store. `session` and eventual levels merge views until the result has it. The
 //! token's format is in `session_token`, and views are in `quorate_eventual`.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -191,18 +192,18 @@ impl Session {
     }
 
     /// The state that a replica of a range must have; empty if there is no session.
-    pub(crate) fn required(&self, range: RangeId) -> SeenWrites {
+    pub(crate) fn required(&self, range: RangeId) -> Cow<'_, SeenWrites> {
         let mut wanted = self.proven(range);
         if let Some(unproven) = self.unproven.get(&range) {
-            wanted.merge(unproven);
+            wanted.to_mut().merge(unproven);
         }
         wanted
     }
 
     /// The part of that state that is known to belong to the range.
-    fn proven(&self, range: RangeId) -> SeenWrites {
+    fn proven(&self, range: RangeId) -> Cow<'_, SeenWrites> {
         let token = self.token.as_ref();
-        token.map_or_else(SeenWrites::default, |token| token.required(range))
+        token.map_or_else(Cow::default, |token| token.required(range))
     }
 
     /// The requirement on committed state for a read at `level`.
@@ -507,8 +508,7 @@ impl Causality {
         deadline: Instant,
     ) -> Result<String, GatewayError> {
         let range = group.range_id();
-        let dots = session.required(range).dots;
-        let mut missing = group.uncommitted(key, &dots);
+        let mut missing = group.uncommitted(key, &session.required(range).dots);
         if missing.is_empty() {
             return Ok(String::new());
         }

@@ -129,7 +129,7 @@ impl EventualPath {
                 let seen = ranges.filter(|range| session.has_seen(range.id));
                 let range_writes_of = |range: &'a RangeView| RangeWrites {
                     range,
-                    seen: session.required(range.id),
+                    seen: session.required(range.id).into_owned(),
                     key: None,
                 };
                 seen.map(range_writes_of).collect()

@@ -10,6 +10,8 @@ use ring::{aead, hmac};
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 2 + size_of::<u64>();
 const CRC_BYTES: usize = size_of::<u32>();
+/// Enough for most tokens.
+const TYPICAL_BYTES: usize = 512;
 const SALT_BYTES: usize = 16;
 /// A plaintext is padded to a multiple of this size, to hide its exact length.
 const PADDING_BLOCK_BYTES: usize = 128;
@@ -49,7 +51,7 @@ impl ClusterTag {
 
 /// Wraps the bytes that `body` writes in an envelope.
 pub fn seal(kind: Kind, cluster: ClusterTag, body: impl FnOnce(&mut BytesMut)) -> Bytes {
-    let mut sealed = BytesMut::new();
+    let mut sealed = BytesMut::with_capacity(TYPICAL_BYTES);
     sealed.put_u8(VERSION);
     sealed.put_u8(kind as u8);
     sealed.put_u64(cluster.0);

@@ -5,7 +5,7 @@
 //! therefore replaces the session's own writes and the context of its own key. Dots that are not attributed here
 //! may belong to any key, so the write first reads a replica that has them.
 
-use std::sync::Arc;
+use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
 use quorate_types::causal::Dots;
@@ -15,20 +15,70 @@ use quorate_types::stable_hash;
 pub(super) const RANGE_KEYS_MAX: usize = 16;
 /// Most keys whose contexts a token keeps. They are divided evenly among its ranges.
 pub(super) const TOKEN_KEYS_MAX: usize = 64;
-/// Most intervals in the context of one key.
-const CONTEXT_INTERVALS_MAX: usize = 32;
+/// Longest encoded context of one key.
+const CONTEXT_MAX_BYTES: usize = 512;
+/// Size of the hash and the length that precede a context.
+const CONTEXT_HEADER_BYTES: usize = 10;
 
-/// The context of one key. A request changes at most one, so copies of a token share the others and their encoding.
-#[derive(Debug, PartialEq, Eq)]
-struct KeyContext {
-    dots: Dots,
-    encoded: Bytes,
+/// The contexts of recently used keys, oldest first. A request needs at most two of them, so they stay encoded as in
+/// the token: the hash of the key, and the dots with their length.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct KeyContexts {
+    count: usize,
+    encoded: Vec<u8>,
 }
 
-impl KeyContext {
-    fn new(dots: Dots) -> Arc<KeyContext> {
-        let encoded = encode_dots(&dots);
-        Arc::new(KeyContext { dots, encoded })
+/// The hash and the encoded dots of the first context in `encoded`.
+fn first_context(mut encoded: &[u8]) -> Option<(u64, &[u8])> {
+    let (hash, length) = (encoded.try_get_u64().ok()?, encoded.try_get_u16().ok()?);
+    Some((hash, encoded.get(..length.into())?))
+}
+
+/// Decodes a context. A token has a checksum, so only a forged one is malformed; it counts as empty.
+fn context_dots(encoded: &[u8]) -> Dots {
+    decode_dots(&Bytes::copy_from_slice(encoded)).unwrap_or_default()
+}
+
+impl KeyContexts {
+    /// The hash, the encoded dots and the position of each context.
+    fn iter(&self) -> impl Iterator<Item = (u64, &[u8], Range<usize>)> {
+        let mut end = 0;
+        std::iter::from_fn(move || {
+            let (start, (hash, dots)) = (end, first_context(&self.encoded[end..])?);
+            end += CONTEXT_HEADER_BYTES + dots.len();
+            Some((hash, dots, start..end))
+        })
+    }
+
+    fn find(&self, hash: u64) -> Option<(&[u8], Range<usize>)> {
+        self.iter()
+            .find_map(|(other, dots, position)| (other == hash).then_some((dots, position)))
+    }
+
+    /// Appends a context, unless it is too long. Returns whether it did.
+    fn push(&mut self, hash: u64, dots: &[u8]) -> bool {
+        let fits = dots.len() <= CONTEXT_MAX_BYTES;
+        if fits {
+            self.encoded.reserve(CONTEXT_HEADER_BYTES + dots.len());
+            self.encoded.put_u64(hash);
+            self.encoded.put_u16(dots.len() as u16);
+            self.encoded.put_slice(dots);
+            self.count += 1;
+        }
+        fits
+    }
+
+    fn remove(&mut self, position: Range<usize>) {
+        self.encoded.drain(position);
+        self.count -= 1;
+    }
+
+    /// Removes the oldest context, and returns its dots.
+    fn pop_oldest(&mut self) -> Option<Dots> {
+        let (_, dots, position) = self.iter().next()?;
+        let dots = context_dots(dots);
+        self.remove(position);
+        Some(dots)
     }
 }
 
@@ -37,8 +87,7 @@ impl KeyContext {
 pub struct SeenKeys {
     /// The session's own eventual writes, of any key.
     written: Dots,
-    /// The contexts of recently used keys by hash, oldest first.
-    contexts: Vec<(u64, Arc<KeyContext>)>,
+    contexts: KeyContexts,
     /// The dots that the session has seen only in these two ways.
     attributed: Dots,
 }
@@ -48,29 +97,29 @@ impl SeenKeys {
     pub(super) fn written(dots: &Dots) -> SeenKeys {
         SeenKeys {
             written: dots.clone(),
-            contexts: Vec::new(),
+            contexts: KeyContexts::default(),
             attributed: dots.clone(),
         }
     }
 
     /// The session has seen `key` with this context.
     pub(super) fn read(key: &[u8], context: Dots) -> SeenKeys {
-        SeenKeys {
-            written: Dots::new(),
-            contexts: vec![(stable_hash(key), KeyContext::new(context.clone()))],
-            attributed: context,
+        let mut keys = SeenKeys::default();
+        if keys.contexts.push(stable_hash(key), &encode_dots(&context)) {
+            keys.attributed = context;
         }
+        keys
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.written.is_empty() && self.contexts.is_empty()
+        self.written.is_empty() && self.contexts.count == 0
     }
 
     /// The dots that a write of `key` replaces.
     pub(crate) fn replaced_by(&self, key: &[u8]) -> Dots {
-        let (hash, mut replaced) = (stable_hash(key), self.written.clone());
-        if let Some((_, context)) = self.contexts.iter().find(|it| it.0 == hash) {
-            replaced.union(&context.dots);
+        let mut replaced = self.written.clone();
+        if let Some((context, _)) = self.contexts.find(stable_hash(key)) {
+            replaced.union(&context_dots(context));
         }
         replaced
     }
@@ -83,44 +132,43 @@ impl SeenKeys {
     /// Adds the keys of `other`. `unattributed` are the unattributed dots of both.
     pub(super) fn merge(&mut self, other: &SeenKeys, unattributed: &Dots) {
         self.written.union(&other.written);
-        for (hash, context) in &other.contexts {
-            match self.contexts.iter().position(|it| it.0 == *hash) {
-                None => self.contexts.push((*hash, context.clone())),
-                Some(at) => {
-                    let mut dots = self.contexts[at].1.dots.clone();
-                    if dots.union(&context.dots) {
-                        self.contexts[at].1 = KeyContext::new(dots);
-                        self.contexts[at..].rotate_left(1);
-                    }
+        self.attributed.union(&other.attributed);
+        self.attributed = self.attributed.without(unattributed);
+        for (hash, context, _) in other.contexts.iter() {
+            let Some((known, position)) = self.contexts.find(hash) else {
+                self.contexts.push(hash, context);
+                continue;
+            };
+            let mut dots = context_dots(known);
+            if known != context && dots.union(&context_dots(context)) {
+                self.contexts.remove(position);
+                if !self.contexts.push(hash, &encode_dots(&dots)) {
+                    self.attributed = self.attributed.without(&dots);
                 }
             }
         }
-        self.attributed.union(&other.attributed);
-        self.attributed = self.attributed.without(unattributed);
     }
 
     /// Removes all dots except `kept`.
     pub(super) fn retain(&mut self, kept: &Dots) {
         self.written = self.written.intersection(kept);
         self.attributed = self.attributed.intersection(kept);
-        self.contexts.retain_mut(|(_, context)| {
-            *context = KeyContext::new(context.dots.intersection(kept));
-            !context.dots.is_empty()
-        });
+        for (hash, context, _) in std::mem::take(&mut self.contexts).iter() {
+            let dots = context_dots(context).intersection(kept);
+            if !dots.is_empty() && !self.contexts.push(hash, &encode_dots(&dots)) {
+                self.attributed = self.attributed.without(&dots);
+            }
+        }
     }
 
     /// Keeps at most `keys_max` contexts, and `intervals_max` intervals in each of the other sets. The dots that
     /// it forgets become unattributed.
     pub(super) fn limit(&mut self, keys_max: usize, intervals_max: usize) {
-        let mut excess = self.contexts.len().saturating_sub(keys_max);
-        self.contexts.retain(|(_, context)| {
-            let is_kept = excess == 0 && context.dots.intervals() <= CONTEXT_INTERVALS_MAX;
-            excess = excess.saturating_sub(1);
-            if !is_kept {
-                self.attributed = self.attributed.without(&context.dots);
-            }
-            is_kept
-        });
+        while self.contexts.count > keys_max
+            && let Some(dots) = self.contexts.pop_oldest()
+        {
+            self.attributed = self.attributed.without(&dots);
+        }
         if self.written.intervals() > intervals_max {
             self.attributed = self
                 .attributed
@@ -135,33 +183,29 @@ impl SeenKeys {
     pub(super) fn encode(&self, body: &mut Vec<u8>) -> Option<()> {
         put_dots(body, &self.written)?;
         put_dots(body, &self.attributed)?;
-        body.put_u8(u8::try_from(self.contexts.len()).ok()?);
-        self.contexts.iter().try_for_each(|(hash, context)| {
-            body.put_u64(*hash);
-            put_field(body, &context.encoded)
-        })
+        body.put_u8(u8::try_from(self.contexts.count).ok()?);
+        body.put_slice(&self.contexts.encoded);
+        Some(())
     }
 
     /// Returns `None` if `body` is malformed.
     pub(super) fn decode(body: &mut Bytes) -> Option<SeenKeys> {
         let (written, attributed) = (get_dots(body)?, get_dots(body)?);
-        let count = body
-            .try_get_u8()
-            .ok()
-            .filter(|it| usize::from(*it) <= RANGE_KEYS_MAX)?;
-        let mut contexts: Vec<(u64, Arc<KeyContext>)> = Vec::with_capacity(count.into());
-        for _ in 0..count {
-            let (hash, encoded) = (body.try_get_u64().ok()?, get_field(body)?);
-            let context = match contexts.last() {
-                // Keys that were read between the same two writes have the same context.
-                Some((_, previous)) if previous.encoded == encoded => previous.clone(),
-                Some(_) | None => {
-                    let dots = decode_dots(&encoded)?;
-                    Arc::new(KeyContext { dots, encoded })
-                }
-            };
-            contexts.push((hash, context));
+        let count = usize::from(body.try_get_u8().ok()?);
+        if count > RANGE_KEYS_MAX {
+            return None;
         }
+        let mut bytes = 0;
+        for _ in 0..count {
+            let (_, dots) =
+                first_context(&body[bytes..]).filter(|it| it.1.len() <= CONTEXT_MAX_BYTES)?;
+            bytes += CONTEXT_HEADER_BYTES + dots.len();
+        }
+        let contexts = KeyContexts {
+            count,
+            encoded: body[..bytes].to_vec(),
+        };
+        body.advance(bytes);
         Some(SeenKeys {
             written,
             contexts,
@@ -172,12 +216,16 @@ impl SeenKeys {
 
 /// Writes dots with their length. Returns `None` if they exceed 64 KiB.
 pub(super) fn put_dots(body: &mut Vec<u8>, dots: &Dots) -> Option<()> {
-    put_field(body, &encode_dots(dots))
+    let encoded = encode_dots(dots);
+    body.put_u16(u16::try_from(encoded.len()).ok()?);
+    body.put_slice(&encoded);
+    Some(())
 }
 
 /// The inverse of [`put_dots`].
 pub(super) fn get_dots(body: &mut Bytes) -> Option<Dots> {
-    decode_dots(&get_field(body)?)
+    let length = usize::from(body.try_get_u16().ok()?);
+    decode_dots(&(length <= body.remaining()).then(|| body.split_to(length))?)
 }
 
 fn encode_dots(dots: &Dots) -> Bytes {
@@ -194,15 +242,4 @@ fn decode_dots(encoded: &Bytes) -> Option<Dots> {
     } else {
         Dots::from_bytes(encoded).ok()
     }
-}
-
-fn put_field(body: &mut Vec<u8>, field: &[u8]) -> Option<()> {
-    body.put_u16(u16::try_from(field.len()).ok()?);
-    body.put_slice(field);
-    Some(())
-}
-
-fn get_field(body: &mut Bytes) -> Option<Bytes> {
-    let length = usize::from(body.try_get_u16().ok()?);
-    (length <= body.remaining()).then(|| body.split_to(length))
 }

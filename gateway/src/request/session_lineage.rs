@@ -32,7 +32,7 @@ pub(crate) fn translate(
         |id: &RangeId| catalog.serves(*id) || keyspace.ranges.iter().any(|range| range.id == *id);
     let mut unproven = UnprovenEntries::new();
     for ancestor in token_ranges.iter().copied().filter(|id| !serves(id)) {
-        let seen = token.required(ancestor);
+        let seen = token.required(ancestor).into_owned();
         if is_planted(Bug::TokenInAnyRange) && ancestor.0 >= catalog.wire().next_range {
             keyspace
                 .ranges

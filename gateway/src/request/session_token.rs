@@ -10,6 +10,7 @@
 //! state. Dots have no such floor: a token that they would make longer than [`TOKEN_MAX_BYTES`] is marked as
 //! full, and the next request that carries it is rejected. This module does not wait for replicas.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -271,17 +272,18 @@ impl SessionToken {
     }
 
     /// The state that a replica of this range needs to serve the session.
-    pub fn required(&self, range: RangeId) -> SeenWrites {
-        let mut required = self
-            .ranges
-            .get(&range)
-            .cloned()
-            .unwrap_or_else(|| SeenWrites {
+    pub fn required(&self, range: RangeId) -> Cow<'_, SeenWrites> {
+        let at_floor = || {
+            Cow::Owned(SeenWrites {
                 revision: self.floor,
                 ..SeenWrites::default()
-            });
+            })
+        };
+        let mut required = self.ranges.get(&range).map_or_else(at_floor, Cow::Borrowed);
         // The floor is a revision of another range: it does not identify writes of this one.
-        required.is_coarse |= self.is_at_floor(range);
+        if self.is_at_floor(range) {
+            required.to_mut().is_coarse = true;
+        }
         required
     }
 
@@ -360,7 +362,7 @@ impl SessionToken {
             .copied()
             .collect();
         for range in range_ids {
-            let mut required = self.required(range);
+            let mut required = self.required(range).into_owned();
             required.merge(&other.required(range));
             self.ranges.insert(range, required);
         }
@@ -438,7 +440,7 @@ mod tests {
         let required = read.required(RangeId(2));
         assert_eq!(required.revision, Revision(10));
         assert_eq!(required.dots, dots(&[4, 9]).dots);
-        assert_eq!(read.required(RangeId(9)), SeenWrites::default());
+        assert_eq!(*read.required(RangeId(9)), SeenWrites::default());
     }
 
     #[test]
@@ -492,14 +494,15 @@ mod tests {
         for counter in 1..=100_000 {
             token.record(RangeId(1), &dots(&[counter * 3]));
             token.limit_intervals(0);
-            let required = token.required(RangeId(1)).dots;
+            let required = &token.required(RangeId(1)).dots;
             assert!(required.contains(Dot::new(actor(3), counter * 3)));
         }
         let sealed = token.encode(binding());
         assert!(sealed.len() < 200);
         let required = SessionToken::decode(binding(), &sealed)
             .unwrap()
-            .required(RangeId(1));
+            .required(RangeId(1))
+            .into_owned();
         assert!(required.is_coarse && required.is_widened);
         assert!(!required.dots.contains(Dot::new(actor(3), 2)));
     }

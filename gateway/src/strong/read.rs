@@ -46,10 +46,10 @@ impl ReadParams<'_> {
             return None;
         }
         let has_uncommitted = || {
-            let dots = self.session.required(self.range.id).dots;
+            let dots = &self.session.required(self.range.id).dots;
             let group = node.group(self.range.id);
             let has_committed_all =
-                |group: &Group| group.uncommitted(Some(&self.key), &dots).is_empty();
+                |group: &Group| group.uncommitted(Some(&self.key), dots).is_empty();
             !dots.is_empty() && !group.as_deref().is_some_and(has_committed_all)
         };
         match level {
