@@ -3,7 +3,7 @@
 //! client operations, the faults and their timing, so a seed replays a run.
 //!
 //! Start at [`Plan::from_seed`], which derives a plan from a seed, and [`run`], which executes it. `world`
-//! holds the nodes (`node` starts one), `faults` injects faults, `workload` has the clients, and
+//! runs a [`Cluster`] (`node` starts one node), `faults` injects faults, `workload` has the clients, and
 //! `liveness` and `final_checks` check the cluster during and after faults. `receipts` compares every response
 //! with the `ground_truth`. `history` records and checks operations, `trace` records events
 //! as text and as one hash, and `shrink` minimizes a failing plan. `levels` is a scenario with its own
@@ -12,6 +12,7 @@
 //! Real sockets and processes are in `quorate-lab`, and argument parsing is in the command line.
 
 mod client_network;
+mod cluster;
 mod concurrent_faults;
 mod disk_faults;
 mod faults;
@@ -46,9 +47,10 @@ mod world;
 mod wrong_clocks;
 
 pub use client_network::{ClientNetwork, WAN_PREFIX};
+pub use cluster::{Cluster, wait_until};
 pub use faults::{Fault, Interruption, Part, ScheduledFault};
 pub use history::Violation;
-pub use node::{EPOCH, NodeSettings, Process, node_id};
+pub use node::{EPOCH, NodeOptions, NodeSettings, Process, node_id, node_index};
 pub use plan::{Family, FaultSelection, Options, Plan};
 pub use run::{Outcome, RunHandle, RunStats, run};
 pub use run_thread::{record_panics, run_isolated, seeded_runtime, take_panics};

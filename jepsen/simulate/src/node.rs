@@ -3,7 +3,7 @@
 //!
 //! Faults and clients are in other modules.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,6 +58,25 @@ pub struct NodeSettings {
     pub limits: Limits,
 }
 
+/// The configuration of one process. [`NodeSettings`] determine it, and a test may adjust it.
+#[derive(Clone, Debug)]
+pub struct NodeOptions {
+    /// The cluster's seed.
+    pub seed: u64,
+    /// Gives each process of a node its own RNG and request IDs.
+    pub incarnation: u64,
+    /// The log's options.
+    pub log: LogOptions,
+    /// The engine's options.
+    pub engine: EngineOptions,
+    /// The node's identity, and the options of its Raft groups.
+    pub raft: RaftNodeOptions,
+    /// The eventual store's options.
+    pub eventual: EventualOptions,
+    /// The gateway's limits.
+    pub limits: Limits,
+}
+
 /// A running process. Cheap to clone.
 #[derive(Clone)]
 pub struct Process {
@@ -77,11 +96,31 @@ pub fn node_id(at: usize) -> NodeId {
 }
 
 /// The inverse of [`node_id`].
-pub(crate) fn node_index(id: NodeId) -> usize {
+pub fn node_index(id: NodeId) -> usize {
     id.0.saturating_sub(1) as usize
 }
 
 impl NodeSettings {
+    /// Settings for `nodes` initial members, with small logs and otherwise like a server's.
+    pub fn new(nodes: usize, seed: u64) -> NodeSettings {
+        let engine = EngineOptions::default();
+        NodeSettings {
+            nodes,
+            has_regions: false,
+            seed,
+            segment_bytes: 1 << 20,
+            memory_bytes: engine.memory_bytes_max,
+            flush_interval: engine.flush_interval,
+            purge_entries: 400,
+            kept_entries: 100,
+            followed_events_max: None,
+            range_max_bytes: None,
+            rebuild_after: None,
+            eventual: EventualOptions::default(),
+            limits: Limits::default(),
+        }
+    }
+
     /// Starts a node from the contents of its disk. `incarnation` counts its starts, including this one.
     ///
     /// # Errors
@@ -96,54 +135,13 @@ impl NodeSettings {
         network: &SimulatedNetwork,
         alive: watch::Receiver<()>,
     ) -> Result<Process, String> {
-        let disk: Arc<dyn Disk> = Arc::new(disk);
-        let id = node_id(at);
-        let dir = PathBuf::from(format!("/node{id}"));
-        disk.create_dir_all(&dir).map_err(|error| chain(&error))?;
-        let disk = ReservedDisk::wrap(disk, &dir, &[], None);
-        let (log, engine) = self.storage(&disk, &dir, id)?;
-        let seed = self.seed.wrapping_mul(31).wrapping_add(id.0) ^ incarnation << 48;
-        let seams = Environment {
-            clock: Arc::new(clock),
-            randomness: Arc::new(SeededRandomness::new(seed)),
-            transport: network.link(id),
-            disk,
-        };
-        let raft = RaftNode::start(self.raft_options(at, dir), seams, log, engine);
-        let raft = raft.await.map_err(|error| chain(&error))?;
-        let eventual = start_eventual(&raft, self.eventual.clone());
-        let eventual = eventual.await.map_err(|error| {
-            raft.abandon();
-            chain(&error)
-        })?;
-        let options = GatewayOptions {
-            // The gateway uses the low bits. Two incarnations must not issue the same request IDs.
-            client: ClientId(id.0 << 32 | incarnation << 8),
-            limits: self.limits,
-        };
-        let gateway = start_gateway(raft.clone(), eventual.clone(), options);
-        Ok(Process {
-            raft,
-            eventual,
-            gateway,
-            alive,
-        })
+        let options = self.options(at, incarnation);
+        options.start(disk, clock, network, alive).await
     }
 
-    fn storage(
-        &self,
-        disk: &Arc<dyn Disk>,
-        dir: &Path,
-        id: NodeId,
-    ) -> Result<(NodeLog, Engine), String> {
-        let identity = LogIdentity {
-            cluster: [7; 16],
-            node: id.0,
-        };
-        let options = LogOptions::small(self.segment_bytes);
-        let log = NodeLog::open(disk.clone(), &dir.join("log"), identity, options);
-        let log = log.map_err(|error| chain(&error))?;
-        let options = EngineOptions {
+    pub(crate) fn options(&self, at: usize, incarnation: u64) -> NodeOptions {
+        let id = node_id(at);
+        let engine = EngineOptions {
             files: 1,
             cache_bytes: 1 << 20,
             reclaim_bytes_min: 16 << 10,
@@ -157,8 +155,15 @@ impl NodeSettings {
             },
             ..EngineOptions::default()
         };
-        let engine = Engine::open(disk.clone(), &dir.join("engine"), options);
-        Ok((log, engine.map_err(|error| chain(&error))?))
+        NodeOptions {
+            seed: self.seed,
+            incarnation,
+            log: LogOptions::small(self.segment_bytes),
+            engine,
+            raft: self.raft_options(at, PathBuf::from(format!("/node{id}"))),
+            eventual: self.eventual.clone(),
+            limits: self.limits,
+        }
     }
 
     fn raft_options(&self, at: usize, dir: PathBuf) -> RaftNodeOptions {
@@ -194,6 +199,55 @@ impl NodeSettings {
                 .unwrap_or(defaults.recent_events_max),
             ..defaults
         }
+    }
+}
+
+impl NodeOptions {
+    pub(crate) async fn start(
+        self,
+        disk: SimDisk,
+        clock: SimulatedClock,
+        network: &SimulatedNetwork,
+        alive: watch::Receiver<()>,
+    ) -> Result<Process, String> {
+        let disk: Arc<dyn Disk> = Arc::new(disk);
+        let (id, dir) = (NodeId(self.raft.node.id), &self.raft.dir);
+        disk.create_dir_all(dir).map_err(|error| chain(&error))?;
+        let disk = ReservedDisk::wrap(disk, dir, &[], None);
+        let identity = LogIdentity {
+            cluster: [7; 16],
+            node: id.0,
+        };
+        let log = NodeLog::open(disk.clone(), &dir.join("log"), identity, self.log);
+        let log = log.map_err(|error| chain(&error))?;
+        let engine = Engine::open(disk.clone(), &dir.join("engine"), self.engine);
+        let engine = engine.map_err(|error| chain(&error))?;
+        let seed = self.seed.wrapping_mul(31).wrapping_add(id.0) ^ self.incarnation << 48;
+        let seams = Environment {
+            clock: Arc::new(clock),
+            randomness: Arc::new(SeededRandomness::new(seed)),
+            transport: network.link(id),
+            disk,
+        };
+        let raft = RaftNode::start(self.raft, seams, log, engine);
+        let raft = raft.await.map_err(|error| chain(&error))?;
+        let eventual = start_eventual(&raft, self.eventual);
+        let eventual = eventual.await.map_err(|error| {
+            raft.abandon();
+            chain(&error)
+        })?;
+        let options = GatewayOptions {
+            // The gateway uses the low bits. Two incarnations must not issue the same request IDs.
+            client: ClientId(id.0 << 32 | self.incarnation << 8),
+            limits: self.limits,
+        };
+        let gateway = start_gateway(raft.clone(), eventual.clone(), options);
+        Ok(Process {
+            raft,
+            eventual,
+            gateway,
+            alive,
+        })
     }
 }
 

@@ -1,10 +1,11 @@
-//! The simulated cluster: complete nodes with gateways, on simulated disks and a simulated network. Nodes can
-//! be partitioned, killed, powered off and restarted.
+//! The cluster of a simulated run. It extends [`Cluster`] with the run's plan, trace and violations, with
+//! overlapping partitions, and with the rules for when a node restarts.
 //!
 //! Fault timing is in `faults`, client requests are in `request` and `workload`, and the checks at the end of
 //! a run are in `final_checks`.
 
 use std::collections::BTreeSet;
+use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -12,24 +13,23 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_cluster::catalog::KeyspaceView;
-use quorate_cluster::environment::SimulatedClock;
-use quorate_cluster::transport::{DeliveryEvent, FaultRates, SimulatedNetwork};
+use quorate_cluster::transport::{DeliveryEvent, FaultRates};
 use quorate_cluster::version::REGIONS_VERSION;
 use quorate_eventual::EventualOptions;
-use quorate_gateway::Limits;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1;
 use quorate_raft::{Group, seed_thread};
 use quorate_storage::disk::sim::{FaultError, Operation, SeededRng};
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_types::planted::{Bug, Bugs, plant_in_thread};
-use quorate_types::{NodeId, RangeId, chain};
-use tokio::sync::{Notify, watch};
+use quorate_types::{NodeId, RangeId};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::cluster::{Cluster, READY_TIMEOUT, wait_until};
 use crate::faults::{Fault, Part, ScheduledFault, permanent_fault};
 use crate::ground_truth::GroundTruth;
-use crate::node::{EPOCH, NodeSettings, Process, node_id, node_index};
+use crate::node::{NodeSettings, Process, node_id, node_index};
 use crate::plan::Plan;
 use crate::receipts::Ledger;
 use crate::situations::{Situation, Situations};
@@ -39,9 +39,6 @@ use crate::workload::indexes::await_index;
 
 /// The keyspace that every cluster has. No workload uses it, so its range is idle.
 pub(crate) const DEFAULT_KEYSPACE: &str = "default";
-/// Maximum simulated time for a fault-free cluster to become ready.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Polling interval for failed nodes. A real server would notice its failure immediately.
 const REAP_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay before restarting a node that stopped because of its disk.
@@ -55,18 +52,12 @@ const LOG_END_BYTES: u64 = 4_096;
 /// With `Bug::LyingSync`, the lying sync is among this many first syncs of each incarnation.
 const LYING_SYNC_MAX: u64 = 400;
 
+/// The state of a node that determines whether and how it restarts.
 struct Member {
-    disk: SimDisk,
-    clock: SimulatedClock,
-    process: Option<Process>,
-    alive_signal: Option<watch::Sender<()>>,
-    incarnation: u64,
     /// When the latest incarnation began to start.
     started_at: Instant,
     /// The next incarnation receives duplicates of that one's messages.
     redelivers: bool,
-    /// The incarnation that is currently starting, if any.
-    starting: Option<u64>,
     /// The node's disk was corrupted. The node need not restart, but must not return wrong data.
     corrupt: bool,
 }
@@ -88,7 +79,7 @@ impl Snapshots {
 /// A cluster and the violations found in it. Node indexes start at 0.
 pub(crate) struct World {
     pub(crate) plan: Plan,
-    pub(crate) network: SimulatedNetwork,
+    cluster: Cluster,
     pub(crate) trace: Trace,
     pub(crate) truth: Arc<Mutex<GroundTruth>>,
     pub(crate) ledger: Mutex<Ledger>,
@@ -121,11 +112,45 @@ fn effective_bugs(requested: Bugs) -> Bugs {
     }
 }
 
+fn node_settings(plan: &Plan) -> NodeSettings {
+    let settings = &plan.settings;
+    let defaults = EventualOptions::default();
+    NodeSettings {
+        has_regions: settings.has_regions,
+        segment_bytes: settings.segment_bytes.max(plan.segment_bytes_min()),
+        memory_bytes: settings.memory_bytes,
+        flush_interval: settings.flush_interval,
+        purge_entries: settings.purge_entries,
+        kept_entries: settings.kept_entries,
+        rebuild_after: plan.rebuild_after(),
+        range_max_bytes: Some(settings.split_bytes).filter(|bytes| *bytes > 0),
+        eventual: EventualOptions {
+            absorb_keys_max: settings.absorb_keys_max,
+            message_max_bytes: plan.message_max_bytes(),
+            close_interval: if settings.closes_at_once {
+                Duration::ZERO
+            } else {
+                defaults.close_interval
+            },
+            ..defaults
+        },
+        ..NodeSettings::new(plan.initial_members(), plan.execution_seed)
+    }
+}
+
 type Sides = (Vec<usize>, Vec<usize>);
 /// Directed links, as the indexes of sender and receiver.
 pub(crate) type Links = BTreeSet<(usize, usize)>;
 
 pub(crate) type SharedWorld = Arc<World>;
+
+impl Deref for World {
+    type Target = Cluster;
+
+    fn deref(&self) -> &Cluster {
+        &self.cluster
+    }
+}
 
 impl World {
     /// Starts all nodes, creates the keyspaces, and waits until they are known everywhere and have leaders.
@@ -133,26 +158,21 @@ impl World {
         seed_thread(Some(plan.execution_seed));
         plant_in_thread(effective_bugs(plan.planted));
         trace.begin();
-        let member = || {
-            let disk = SimDisk::new();
-            disk.set_sync_latency(plan.settings.sync_latency);
+        let cluster = Cluster::new(node_settings(&plan), plan.nodes, plan.settings.sync_latency);
+        for disk in cluster.all().map(|at| cluster.disk(at)) {
             if let Some(bytes) = plan.disk_capacity() {
                 disk.set_capacity(bytes);
             }
             disk.lie_about_sync(plan.planted.has(Bug::LyingSyncs));
+        }
+        let member = || {
             Mutex::new(Member {
-                disk,
-                clock: SimulatedClock::new(EPOCH),
-                process: None,
-                alive_signal: None,
-                incarnation: 0,
                 started_at: Instant::now(),
                 redelivers: false,
-                starting: None,
                 corrupt: false,
             })
         };
-        let network = SimulatedNetwork::new(plan.execution_seed);
+        let network = &cluster.network;
         let observer = trace.clone();
         let snapshots = Snapshots::default();
         let chunks = snapshots.clone();
@@ -185,7 +205,7 @@ impl World {
             members: (0..plan.nodes).map(|_| member()).collect(),
             rng: Mutex::new(SeededRng::new(plan.execution_seed ^ 0x5eed)),
             plan,
-            network,
+            cluster,
             trace,
             truth,
             situations,
@@ -215,17 +235,13 @@ impl World {
     }
 
     async fn create_keyspaces(&self) -> Result<(), String> {
-        let knows = |at: usize, name: &str| {
-            let process = self.process(at);
-            process.is_some_and(|process| process.raft.catalog().keyspace(name).is_some())
-        };
-        self.eventually("the catalog is known everywhere", READY_TIMEOUT, || {
-            (0..self.plan.initial_members()).all(|at| knows(at, DEFAULT_KEYSPACE))
-        })
-        .await?;
+        self.await_keyspace(DEFAULT_KEYSPACE).await?;
         for work in &self.plan.workloads {
             let name = work.keyspace();
-            if knows(0, name) {
+            if self
+                .process(0)
+                .is_some_and(|it| it.raft.catalog().keyspace(name).is_some())
+            {
                 continue;
             }
             let geography = self.geography(*work);
@@ -244,19 +260,10 @@ impl World {
                 geography,
                 ..work.create_request(&self.plan.settings)
             };
-            let gateway = self.process(0).ok_or("node 1 failed to start")?.gateway;
-            let created = gateway
-                .boxed()
-                .create_keyspace(request, Instant::now() + READY_TIMEOUT);
-            created.await.map_err(|error| chain(&error))?;
-            self.eventually("a keyspace is known everywhere", READY_TIMEOUT, || {
-                (0..self.plan.initial_members()).all(|at| knows(at, name))
-            })
-            .await?;
+            self.create_keyspace(request).await?;
         }
         let has_leader = |(range, primaries): (RangeId, Vec<usize>)| {
-            let groups = primaries.iter().filter_map(|at| self.group(*at, range));
-            groups.filter(|group| group.is_leader()).count() > 0
+            self.leader_among(range, &primaries).is_some()
         };
         self.trace.update_names(|names| {
             let known = self.process(0).map(|process| process.raft.catalog());
@@ -275,31 +282,9 @@ impl World {
         self.members.len()
     }
 
-    pub(crate) fn all(&self) -> std::ops::Range<usize> {
-        0..self.len()
-    }
-
-    pub(crate) fn disk(&self, at: usize) -> SimDisk {
-        self.members[at].lock().disk.clone()
-    }
-
-    pub(crate) fn clock(&self, at: usize) -> SimulatedClock {
-        self.members[at].lock().clock.clone()
-    }
-
-    /// Whether a node has begun to start, and does not serve clients yet.
-    pub(crate) fn is_starting(&self, at: usize) -> bool {
-        self.members[at].lock().starting.is_some()
-    }
-
-    /// A node's process, if it is running.
-    pub(crate) fn process(&self, at: usize) -> Option<Process> {
-        self.members[at].lock().process.clone()
-    }
-
     /// The ranges of all keyspaces with their primaries, according to the catalog of a running node.
     pub(crate) fn ranges(&self) -> Vec<(RangeId, Vec<usize>)> {
-        let Some(process) = self.all().find_map(|at| self.process(at)) else {
+        let Some(process) = self.processes().next() else {
             return Vec::new();
         };
         let catalog = process.raft.catalog();
@@ -325,23 +310,14 @@ impl World {
         self.process(at)?.raft.group(range)
     }
 
-    /// Polls until the condition `condition` holds, or fails after `timeout`.
+    /// Polls until `condition` holds, or fails after `timeout`.
     pub(crate) async fn eventually(
         &self,
         description: &str,
         timeout: Duration,
-        mut condition: impl FnMut() -> bool,
+        condition: impl FnMut() -> bool,
     ) -> Result<(), String> {
-        let deadline = Instant::now() + timeout;
-        while !condition() {
-            if Instant::now() >= deadline {
-                return Err(format!(
-                    "timed out after {timeout:?} waiting until {description}"
-                ));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
+        wait_until(description, timeout, condition).await
     }
 
     pub(crate) fn report_violation(&self, description: String) {
@@ -466,15 +442,8 @@ impl World {
 
     fn stop_node(&self, at: usize, crash_disk: impl FnOnce(&SimDisk) -> SimDisk) {
         self.trace.line(|| format!("node {} stops", node_id(at)));
-        self.network.crash(node_id(at));
         self.change_truth(|truth| truth.nodes[at].lost_copies.clear());
-        let mut member = self.members[at].lock();
-        member.disk = crash_disk(&member.disk);
-        member.alive_signal = None;
-        member.starting = None;
-        if let Some(process) = member.process.take() {
-            process.stop();
-        }
+        self.cluster.stop(at, crash_disk);
     }
 
     /// Stops nodes whose log or engine has failed, as the real server does, and restarts them. Runs until
@@ -527,14 +496,14 @@ impl World {
 
     /// Starts a stopped node from the contents of its disk.
     pub(crate) async fn restart(self: &Arc<Self>, at: usize) {
-        let incarnation = {
+        {
             let mut member = self.members[at].lock();
-            let runs = member.process.is_some() || member.starting.is_some();
+            let runs = self.process(at).is_some() || self.is_starting(at);
             let stays_down = member.corrupt && self.healed.load(Ordering::Relaxed)
                 || self.lost.get() == Some(&at);
             let finished = self.finished.load(Ordering::Relaxed) || stays_down;
             let waits = at >= self.plan.initial_members() && !self.joins.load(Ordering::Relaxed);
-            if runs || finished || waits || member.disk.is_powered_off() {
+            if runs || finished || waits || self.disk(at).is_powered_off() {
                 return;
             }
             let age = std::mem::replace(&mut member.started_at, Instant::now()).elapsed();
@@ -543,94 +512,36 @@ impl World {
                 self.network.replay_startup(node_id(at));
             }
             member.redelivers = false;
-            member.incarnation += 1;
-            member.starting = Some(member.incarnation);
-            member.incarnation
-        };
+        }
         self.trace.line(|| format!("node {} starts", node_id(at)));
         if self.plan.planted.has(Bug::LyingSync) {
             let after = self.rng.lock().below(LYING_SYNC_MAX);
             self.disk(at).lie_once_after(after);
         }
-        let (alive, alive_signal) = watch::channel(());
-        let opened = self.open(at, incarnation, alive_signal).await;
+        let started = self.cluster.start(at).await;
         self.change_truth(|_| ());
-        let mut member = self.members[at].lock();
-        if member.starting != Some(incarnation) {
-            // The node was killed while it was starting.
-            if let Ok(process) = opened {
-                process.stop();
-            }
-            return;
-        }
-        member.starting = None;
-        match opened {
+        let Some(started) = started else { return };
+        match started {
             Ok(process) => {
-                member.process = Some(process);
-                member.alive_signal = Some(alive);
+                let disk = process.eventual.actor().disk;
+                self.trace.update_names(|names| {
+                    names.disks.insert(disk, node_id(at).0);
+                });
             }
-            Err(_) if member.disk.is_powered_off() => {}
-            Err(problem) if member.corrupt => {
+            Err(_) if self.disk(at).is_powered_off() => {}
+            Err(problem) if self.is_corrupt(at) => {
                 let name = node_id(at);
                 self.trace
                     .line(|| format!("node {name} refuses to start: {problem}"));
             }
             // Act as an operator who repairs the disk and restarts the server.
-            Err(_) if member.disk.has_faults() => {
-                drop(member);
+            Err(_) if self.disk(at).has_faults() => {
                 self.kill(at);
                 self.restart_after(at, RESTART_DELAY);
             }
             Err(problem) => {
-                drop(member);
                 self.report_violation(format!("node {} failed to start: {problem}", node_id(at)));
             }
-        }
-    }
-
-    async fn open(
-        &self,
-        at: usize,
-        incarnation: u64,
-        alive_signal: watch::Receiver<()>,
-    ) -> Result<Process, String> {
-        let (disk, clock) = (self.disk(at), self.clock(at));
-        let settings = self.node_settings();
-        let process = settings.start(at, incarnation, disk, clock, &self.network, alive_signal);
-        let process = process.await?;
-        let disk = process.eventual.actor().disk;
-        self.trace.update_names(|names| {
-            names.disks.insert(disk, node_id(at).0);
-        });
-        Ok(process)
-    }
-
-    fn node_settings(&self) -> NodeSettings {
-        let settings = &self.plan.settings;
-        let defaults = EventualOptions::default();
-        NodeSettings {
-            nodes: self.plan.initial_members(),
-            has_regions: settings.has_regions,
-            seed: self.plan.execution_seed,
-            segment_bytes: settings.segment_bytes.max(self.plan.segment_bytes_min()),
-            memory_bytes: settings.memory_bytes,
-            flush_interval: settings.flush_interval,
-            purge_entries: settings.purge_entries,
-            kept_entries: settings.kept_entries,
-            followed_events_max: None,
-            rebuild_after: self.plan.rebuild_after(),
-            range_max_bytes: Some(settings.split_bytes).filter(|bytes| *bytes > 0),
-            eventual: EventualOptions {
-                absorb_keys_max: settings.absorb_keys_max,
-                message_max_bytes: self.plan.message_max_bytes(),
-                close_interval: if settings.closes_at_once {
-                    Duration::ZERO
-                } else {
-                    defaults.close_interval
-                },
-                ..defaults
-            },
-            limits: Limits::default(),
         }
     }
 
