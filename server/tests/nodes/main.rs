@@ -4,3 +4,5 @@
 
 mod cluster;
 mod mixed;
+mod requests;
+mod tasks;

@@ -9,6 +9,7 @@ use quorate_cluster::version::ACCESS_VERSION;
 use quorate_etcd::{EtcdOptions, serve_etcd};
 use quorate_gateway::{AuditSink, Limits, recorder, serve_grpc};
 use quorate_proto::v1;
+use quorate_proto::v1::Permission;
 use quorate_proto::v1::access_client::AccessClient;
 use quorate_proto::v1::admin_client::AdminClient;
 use quorate_proto::v1::change_access_request::{AddUser, Change, RoleGrant, SetPassword};
@@ -22,7 +23,8 @@ use tokio::net::TcpListener;
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
-use crate::cluster::world::{TIMEOUT, TestCluster, eventually, get, strong};
+use crate::cluster::world::{TIMEOUT, TestCluster, eventually, run_in_real_time};
+use crate::requests::{get, lease_grant, lease_revoke, put, scan, strong};
 
 /// A cluster with access control enabled, and tokens of its users.
 pub struct AuthCluster {
@@ -50,7 +52,12 @@ pub fn with_token<T>(token: &str, message: T) -> Request<T> {
     request
 }
 
-async fn listener() -> (TcpListener, SocketAddr) {
+pub async fn connect(address: SocketAddr) -> Channel {
+    let channel = Channel::from_shared(format!("http://{address}")).unwrap();
+    channel.connect().await.unwrap()
+}
+
+pub async fn listener() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)
@@ -59,11 +66,7 @@ async fn listener() -> (TcpListener, SocketAddr) {
 impl AuthCluster {
     /// Runs a test on a cluster, in real time.
     pub fn run(seed: u64, test: impl AsyncFnOnce(AuthCluster)) {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
-        runtime.block_on(async { test(AuthCluster::start(seed).await).await });
+        run_in_real_time(async { test(AuthCluster::start(seed).await).await });
     }
 
     async fn start(seed: u64) -> AuthCluster {
@@ -109,20 +112,10 @@ impl AuthCluster {
             unrelated_user: String::new(),
         };
         guarded.root = guarded.user("ann", &["root"]).await;
-        guarded.change(Change::AddRole("own".to_owned())).await;
-        guarded.change(Change::Grant(own_keys())).await;
+        guarded.role(own_keys()).await;
         guarded.limited_user = guarded.user("bob", &["own"]).await;
-        guarded.change(Change::AddRole("stranger".to_owned())).await;
-        let elsewhere = own_keys().grant.map(|grant| v1::Grant {
-            keyspace: "elsewhere".to_owned(),
-            prefix: "".into(),
-            ..grant
-        });
-        let elsewhere = RoleGrant {
-            role: "stranger".to_owned(),
-            grant: elsewhere,
-        };
-        guarded.change(Change::Grant(elsewhere)).await;
+        let elsewhere = role_grant("stranger", "elsewhere", "", &ALL_PERMISSIONS);
+        guarded.role(elsewhere).await;
         guarded.unrelated_user = guarded.user("eve", &["stranger"]).await;
         guarded.change(Change::Enable(true)).await;
         guarded
@@ -144,8 +137,7 @@ impl AuthCluster {
     }
 
     pub async fn channel(&self) -> Channel {
-        let channel = Channel::from_shared(format!("http://{}", self.grpc)).unwrap();
-        channel.connect().await.unwrap()
+        connect(self.grpc).await
     }
 
     pub async fn change(&self, change: Change) {
@@ -153,6 +145,12 @@ impl AuthCluster {
         let request = with_token(&self.root, v1::ChangeAccessRequest { change });
         let mut access = AccessClient::new(self.channel().await);
         access.change_access(request).await.unwrap();
+    }
+
+    /// Creates a role with one grant.
+    pub async fn role(&self, grant: RoleGrant) {
+        self.change(Change::AddRole(grant.role.clone())).await;
+        self.change(Change::Grant(grant)).await;
     }
 
     /// Creates a user and returns a token for it.
@@ -173,11 +171,8 @@ impl AuthCluster {
 
     pub async fn put(&self, token: &str, key: &str, lease: u64) -> Code {
         let put = v1::PutRequest {
-            keyspace: "default".to_owned(),
-            key: key.to_owned().into(),
-            value: "v".into(),
             lease,
-            ..v1::PutRequest::default()
+            ..put("default", key, "v")
         };
         let put = KvClient::new(self.channel().await)
             .put(with_token(token, put))
@@ -186,17 +181,22 @@ impl AuthCluster {
     }
 }
 
-fn own_keys() -> RoleGrant {
-    use v1::Permission::{Admin, Read, Write};
+const ALL_PERMISSIONS: [Permission; 3] = [Permission::Read, Permission::Write, Permission::Admin];
+
+pub fn role_grant(role: &str, keyspace: &str, prefix: &str, allowed: &[Permission]) -> RoleGrant {
     RoleGrant {
-        role: "own".to_owned(),
+        role: role.to_owned(),
         grant: Some(v1::Grant {
-            keyspace: "default".to_owned(),
-            prefix: "own/".into(),
-            permissions: [Read, Write, Admin].map(|it| it as i32).into(),
+            keyspace: keyspace.to_owned(),
+            prefix: prefix.to_owned().into(),
+            permissions: allowed.iter().map(|it| *it as i32).collect(),
             end: None,
         }),
     }
+}
+
+fn own_keys() -> RoleGrant {
+    role_grant("own", "default", "own/", &ALL_PERMISSIONS)
 }
 
 /// An audit sink that collects the parsed lines.
@@ -277,11 +277,9 @@ async fn check_forged_page_token(guarded: &AuthCluster) {
     let mut kv = KvClient::new(guarded.channel().await);
     for (reverse, outside) in [(false, &b"a"[..]), (true, b"zz"), (true, b"")] {
         let first = v1::ScanRequest {
-            keyspace: "default".to_owned(),
-            prefix: "own/".into(),
             reverse,
             limit: 1,
-            ..v1::ScanRequest::default()
+            ..scan("default", "own/")
         };
         let page = kv
             .scan(with_token(&guarded.limited_user, first.clone()))
@@ -317,11 +315,7 @@ async fn check_lease_permissions(guarded: &AuthCluster) {
     let mut leases = LeaseClient::new(guarded.channel().await);
     let mut created = Vec::new();
     for key in ["own/leased", "foreign"] {
-        let grant = v1::LeaseGrantRequest {
-            keyspace: "default".to_owned(),
-            ttl_ms: 600_000,
-            ..v1::LeaseGrantRequest::default()
-        };
+        let grant = lease_grant("default", 0, 600_000);
         let id = leases
             .grant(with_token(&guarded.root, grant))
             .await
@@ -340,11 +334,7 @@ async fn check_lease_permissions(guarded: &AuthCluster) {
         };
         let shown = leases.show(with_token(&guarded.limited_user, show)).await;
         assert_eq!(shown.map_or_else(|it| it.code(), |_| Code::Ok), expected);
-        let revoke = v1::LeaseRevokeRequest {
-            keyspace: "default".to_owned(),
-            id,
-            request_id: None,
-        };
+        let revoke = lease_revoke("default", id);
         let refused = leases
             .revoke(with_token(&guarded.limited_user, revoke))
             .await

@@ -14,16 +14,15 @@ use prost_reflect::{
 use quorate_proto::v1::change_access_request::Change;
 use quorate_proto::{ETCD_DESCRIPTOR_SET, FILE_DESCRIPTOR_SET};
 use quorate_server::http_paths;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::cluster::access::{AuthCluster, bearer};
+use crate::cluster::access::{AuthCluster, bearer, connect};
+use crate::cluster::cross_site::send;
 
 /// RPCs that need no authentication.
 const PUBLIC_RPCS: [&str; 5] = [
@@ -248,8 +247,7 @@ fn sample_value(field: &FieldDescriptor, depth: usize) -> Option<Value> {
 }
 
 async fn call(address: SocketAddr, method: &MethodDescriptor, token: Option<&str>) -> Verdict {
-    let channel = Channel::from_shared(format!("http://{address}")).unwrap();
-    let mut grpc = Grpc::new(channel.connect().await.unwrap());
+    let mut grpc = Grpc::new(connect(address).await);
     grpc.ready().await.unwrap();
     // Keep the request stream open, so that its end does not end the call.
     let requests = futures::stream::iter([sample(method.input(), 0)]);
@@ -293,22 +291,17 @@ fn verdict_in_response(response: &DynamicMessage) -> Verdict {
 }
 
 async fn page(address: SocketAddr, path: &str, token: Option<&str>, body: Option<&str>) -> Verdict {
-    let mut socket = TcpStream::connect(address).await.unwrap();
     let verb = if body.is_some() { "POST" } else { "GET" };
-    let body = body.unwrap_or_default();
-    let token = token.map_or(String::new(), |token| {
-        format!("authorization: Bearer {token}\r\n")
-    });
+    let token = token.map(|token| format!("authorization: Bearer {token}"));
+    let mut headers = vec!["host: x", "quorate-console: 1"];
+    headers.extend(token.as_deref());
     let query = if path.starts_with("/console/") {
         "?key=k"
     } else {
         ""
     };
-    let request = format!(
-        "{verb} {path}{query} HTTP/1.1\r\nhost: x\r\nquorate-console: 1\r\n{token}content-length: {}\r\nconnection: close\r\n\r\n{body}",
-        body.len()
-    );
-    socket.write_all(request.as_bytes()).await.unwrap();
+    let target = format!("{verb} {path}{query}");
+    let mut socket = send(address, &target, &headers, body.unwrap_or_default()).await;
     let mut response = Vec::new();
     // Streaming responses never end.
     let _ = timeout(WAIT, socket.read_to_end(&mut response)).await;

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_proto::query::{summary_from_wire, term_from_wire};
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1;
 use quorate_types::query::Term;
 
-use crate::cluster::world::{TestCluster, hashed, level, with_cluster};
+use crate::cluster::world::{TestCluster, with_cluster};
+use crate::requests::{hashed, level, text};
 
 /// Per group: key count, sum, minimum and maximum.
 type Totals = BTreeMap<String, [i128; 4]>;
@@ -38,13 +39,10 @@ async fn totals(
     };
     let (mut totals, mut receipts) = (Totals::new(), Vec::new());
     loop {
-        let pending = world.request(receipts.len() % 4, Request::Aggregate(request.clone()));
-        let Response::Aggregate(page) = pending.await.unwrap() else {
-            panic!("unexpected response");
-        };
+        let page = world.call(receipts.len() % 4, request.clone()).await;
         for mut group in page.groups {
             let name = term_from_wire(group.terms.pop()).unwrap().unwrap();
-            let name = String::from_utf8(name.into_text().to_vec()).unwrap();
+            let name = text(&name.into_text());
             let summary = group.summaries.pop().unwrap();
             assert_eq!(
                 summary_from_wire(summary.clone()).unwrap().count,

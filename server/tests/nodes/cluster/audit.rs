@@ -13,6 +13,7 @@ use tokio::time::sleep;
 use crate::cluster::access::{AuditLog, AuthCluster, with_token};
 use crate::cluster::cross_site::{fetch, send};
 use crate::cluster::world::eventually;
+use crate::requests::put;
 
 fn enable_audit(guarded: &AuthCluster, policy: &str) -> Arc<AuditLog> {
     let log = Arc::new(AuditLog::default());
@@ -40,11 +41,7 @@ fn cancelled_changes_are_audited() {
         let channel = guarded.channel().await;
         // Without a majority, the requests are still in progress when their clients leave.
         guarded.world.isolate(0);
-        let put = v1::PutRequest {
-            keyspace: "default".to_owned(),
-            key: "k".into(),
-            ..v1::PutRequest::default()
-        };
+        let put = put("default", "k", "");
         let change = Some(Change::AddUser(AddUser {
             name: "second".to_owned(),
             roles: vec!["root".to_owned()],

@@ -5,13 +5,15 @@ use std::time::Duration;
 
 use quorate_cluster::transport::SimulatedNetwork;
 use quorate_gateway::Limits;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_types::{NodeId, RangeId};
+use quorate_proto::v1;
+use quorate_simulate::node_id;
+use quorate_types::causal::Update;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::explain::try_all;
-use crate::cluster::world::{
-    TIMEOUT, TestCluster, at_level, eventually, get, level, put, run_simulated,
+use crate::cluster::explain::{explain, try_all};
+use crate::cluster::world::{TIMEOUT, TestCluster, eventually, run_simulated};
+use crate::requests::{
+    Call, LINEARIZABLE, Leveled, ONE, get, hashed, mixed, put, replicated, scan, update,
 };
 
 /// A healthy majority must serve again within this time.
@@ -19,17 +21,8 @@ const RECOVERY: Duration = Duration::from_secs(2);
 const KEY: &str = "known";
 const LADDER: &str = "linearizable@200 > eventual:one";
 
-fn id(node: usize) -> NodeId {
-    NodeId(node as u64 + 1)
-}
-
-fn range(world: &TestCluster, keyspace: &str) -> RangeId {
-    let catalog = world.nodes[0].catalog();
-    catalog.keyspace(keyspace).unwrap().ranges[0].id
-}
-
 /// Starts `nodes` nodes and writes `KEY` in `default`.
-async fn start(seed: u64, nodes: u64) -> TestCluster {
+async fn start(seed: u64, nodes: usize) -> TestCluster {
     let world = TestCluster::with_nodes(seed, Limits::default(), nodes).await;
     world.put(0, "default", KEY, "value").await;
     world
@@ -41,7 +34,7 @@ async fn prepare(world: &TestCluster, keyspace: &str, is_idle: bool) -> usize {
         world.put(node, keyspace, KEY, "value").await;
     }
     if is_idle {
-        let range = range(world, keyspace);
+        let range = world.range_of(keyspace, KEY);
         let groups: Vec<_> = world.nodes.iter().flat_map(|it| it.group(range)).collect();
         eventually("the range quiesces", || {
             groups.iter().all(|group| group.is_quiesced())
@@ -78,10 +71,10 @@ fn cut_links(network: &SimulatedNetwork, leader: usize, state: usize) -> Vec<usi
         let (one, other) = ((leader + pair) % 3, (leader + pair + 1) % 3);
         let bits = state >> (2 * pair) & 3;
         if bits & 1 != 0 {
-            network.block(id(one), id(other));
+            network.block(node_id(one), node_id(other));
         }
         if bits & 2 != 0 {
-            network.block(id(other), id(one));
+            network.block(node_id(other), node_id(one));
         }
         if bits == 0 {
             connected.extend([one, other]);
@@ -133,32 +126,16 @@ fn two_connected_nodes_serve_an_idle_range_in_every_link_state() {
 fn five_replicas_connected_only_through_one_follower_elect_it() {
     run_simulated(async {
         for is_idle in [false, true] {
-            let world = start(11, 5).await;
-            let options = v1::KeyspaceOptions {
-                replication: 5,
-                ..v1::KeyspaceOptions::default()
-            };
-            world.create("five", options).await;
-            let leader = prepare(&world, "five", is_idle).await;
-            let hub = (leader + 1) % 5;
-            let spokes: Vec<usize> = (0..5).filter(|node| *node != hub).collect();
+            let (world, [_, hub, ..]) = start_five(11, is_idle).await;
+            let spokes: Vec<usize> = world.others(&[hub]);
             for (position, spoke) in spokes.iter().enumerate() {
-                let others: Vec<NodeId> = spokes[position + 1..].iter().copied().map(id).collect();
-                world.network.partition(&[id(*spoke)], &others);
+                world.partition(&[*spoke], &spokes[position + 1..]);
             }
             assert!(serves(&world, "five", &[hub]).await, "idle: {is_idle}");
             sleep(RECOVERY).await;
-            let explain = v1::ExplainRequest {
-                keyspace: "five".to_owned(),
-                key: None,
-            };
             for spoke in spokes {
                 assert!(serves(&world, "five", &[spoke]).await, "spoke {spoke}");
-                let levels = world.gateways[spoke]
-                    .admin()
-                    .explain(&explain)
-                    .unwrap()
-                    .levels;
+                let levels = explain(&world, spoke, "five", None);
                 assert!(levels[0].servable, "{:?}", levels[0]);
             }
         }
@@ -168,28 +145,16 @@ fn five_replicas_connected_only_through_one_follower_elect_it() {
 #[test]
 fn every_node_in_a_chain_of_five_serves_writes_and_quorum_scans() {
     run_simulated(async {
-        let world = start(11, 5).await;
-        let options = v1::KeyspaceOptions {
-            replication: 5,
-            ..v1::KeyspaceOptions::default()
-        };
-        world.create("five", options).await;
+        let (world, mut chain) = start_five(11, false).await;
         // The leader is second in the chain, so it keeps its majority and is three links from the last node.
-        let leader = prepare(&world, "five", false).await;
-        let chain: Vec<NodeId> = (4..9).map(|place| id((leader + place) % 5)).collect();
+        chain.rotate_right(1);
         for place in 0..3 {
-            world
-                .network
-                .partition(&[chain[place]], &chain[place + 2..]);
+            world.partition(&[chain[place]], &chain[place + 2..]);
         }
         sleep(RECOVERY).await;
         for node in 0..5 {
             assert!(serves(&world, "five", &[node]).await, "node {node}");
-            let scan = Request::Scan(v1::ScanRequest {
-                keyspace: "five".to_owned(),
-                consistency: level("eventual:quorum"),
-                ..v1::ScanRequest::default()
-            });
+            let scan = scan("five", "").at("eventual:quorum");
             world
                 .request_with_timeout(node, RECOVERY, scan)
                 .await
@@ -204,16 +169,13 @@ fn the_hub_of_a_star_keeps_the_ranges_that_only_it_can_lead() {
         let world = start(11, 5).await;
         let options = v1::KeyspaceOptions {
             replication: 5,
-            partitioning: "hash(8)".to_owned(),
-            ..v1::KeyspaceOptions::default()
+            ..hashed(8)
         };
         world.create("five", options).await;
         sleep(RECOVERY).await;
-        let spokes: Vec<NodeId> = (1..5).map(id).collect();
+        let spokes = world.others(&[0]);
         for place in 0..3 {
-            world
-                .network
-                .partition(&[spokes[place]], &spokes[place + 1..]);
+            world.partition(&[spokes[place]], &spokes[place + 1..]);
         }
         let catalog = world.nodes[0].catalog();
         let ranges = &catalog.keyspace("five").unwrap().ranges;
@@ -223,10 +185,7 @@ fn the_hub_of_a_star_keeps_the_ranges_that_only_it_can_lead() {
                 .map(|it| world.nodes[0].group(it.id)?.leader_term())
                 .collect()
         };
-        let scan = Request::Scan(v1::ScanRequest {
-            keyspace: "five".to_owned(),
-            ..v1::ScanRequest::default()
-        });
+        let scan = scan("five", "");
         world
             .request_with_timeout(0, 5 * RECOVERY, scan)
             .await
@@ -243,9 +202,7 @@ fn a_leader_with_a_stalled_disk_and_one_follower_transfers_leadership() {
     run_simulated(async {
         let world = start(17, 3).await;
         let leader = prepare(&world, "default", false).await;
-        world
-            .network
-            .partition(&[id(leader)], &[id((leader + 1) % 3)]);
+        world.partition(&[leader], &[(leader + 1) % 3]);
         sleep(RECOVERY).await;
         world.disks[leader].set_sync_latency(Duration::from_secs(25));
         assert!(serves(&world, "default", &[(leader + 2) % 3]).await);
@@ -258,10 +215,14 @@ fn a_lost_leadership_transfer_does_not_stop_the_range() {
         let world = start(13, 3).await;
         for is_idle in [true, false, true] {
             let leader = prepare(&world, "default", is_idle).await;
-            let group = world.nodes[leader].group(range(&world, "default")).unwrap();
+            let group = world.nodes[leader]
+                .group(world.range_of("default", KEY))
+                .unwrap();
             world.isolate(leader);
             let blip = Instant::now() + Duration::from_millis(100);
-            let moved = group.transfer_leadership(id((leader + 1) % 3), blip).await;
+            let moved = group
+                .transfer_leadership(node_id((leader + 1) % 3), blip)
+                .await;
             assert!(moved.is_err());
             world.network.heal();
             assert!(serves(&world, "default", &[0, 1, 2]).await, "{is_idle}");
@@ -274,9 +235,11 @@ fn a_leadership_transfer_to_the_leader_changes_nothing() {
     run_simulated(async {
         let world = start(13, 3).await;
         let leader = prepare(&world, "default", true).await;
-        let group = world.nodes[leader].group(range(&world, "default")).unwrap();
+        let group = world.nodes[leader]
+            .group(world.range_of("default", KEY))
+            .unwrap();
         let term = group.leader_term();
-        let moved = group.transfer_leadership(id(leader), Instant::now() + RECOVERY);
+        let moved = group.transfer_leadership(node_id(leader), Instant::now() + RECOVERY);
         moved.await.unwrap();
         sleep(RECOVERY).await;
         assert!(serves(&world, "default", &[leader]).await);
@@ -292,20 +255,16 @@ async fn alarms(world: &TestCluster, node: usize) -> Vec<String> {
 /// Writes and reads at every level through `node`; each request has 400 ms.
 async fn assert_all_levels_served(world: &TestCluster, node: usize, when: &str) {
     let write = || put("default", KEY, "value");
-    let read = || Request::Get(get("default", KEY));
-    let fenced = Request::Get(v1::GetRequest {
-        consistency: level("linearizable").map(|it| v1::Consistency { fence: true, ..it }),
-        ..get("default", KEY)
-    });
+    let read = || get("default", KEY);
     let requests = [
-        at_level(write(), LADDER),
-        at_level(write(), "eventual:one"),
-        fenced,
-        at_level(write(), "linearizable"),
-        at_level(read(), "linearizable"),
-        at_level(read(), "bounded:1000"),
-        at_level(read(), "stale"),
-        at_level(read(), LADDER),
+        write().at(LADDER).untyped(),
+        write().at(ONE).untyped(),
+        read().at(LINEARIZABLE).fenced(true).untyped(),
+        write().at(LINEARIZABLE).untyped(),
+        read().at(LINEARIZABLE).untyped(),
+        read().at("bounded:1000").untyped(),
+        read().at("stale").untyped(),
+        read().at(LADDER).untyped(),
     ];
     for request in requests {
         let within = Duration::from_millis(400);
@@ -355,16 +314,10 @@ fn a_write_does_not_count_a_disk_that_has_not_synced() {
         let world = start(19, 3).await;
         let stalled = (prepare(&world, "default", false).await + 1) % 3;
         world.disks[stalled].set_sync_latency(Duration::from_secs(25));
-        let write = || at_level(put("default", KEY, "value"), "eventual:one");
-        let response = world
-            .request_with_timeout(stalled, RECOVERY, write())
-            .await
-            .unwrap();
-        let Response::Put(response) = response else {
-            panic!("{response:?}");
-        };
-        let replicas = response.receipt.unwrap().replicas;
-        assert!(!replicas.is_empty() && !replicas.contains(&id(stalled).0));
+        let write = || put("default", KEY, "value").at(ONE);
+        let response = world.request_with_timeout(stalled, RECOVERY, write()).await;
+        let replicas = response.unwrap().receipt.unwrap().replicas;
+        assert!(!replicas.is_empty() && !replicas.contains(&node_id(stalled).0));
         world.isolate(stalled);
         assert!(
             world
@@ -383,7 +336,7 @@ fn writes_are_served_when_every_disk_is_slow() {
             disk.set_sync_latency(Duration::from_millis(1_200));
         }
         for level in ["eventual:one", LADDER].repeat(3) {
-            let write = at_level(put("default", KEY, "value"), level);
+            let write = put("default", KEY, "value").at(level);
             world.request_with_timeout(0, TIMEOUT, write).await.unwrap();
         }
     });
@@ -395,14 +348,14 @@ fn a_node_that_is_cut_off_from_the_leader_serves_every_level() {
         let world = start(29, 3).await;
         let leader = prepare(&world, "default", false).await;
         let follower = (leader + 1) % 3;
-        world.network.partition(&[id(leader)], &[id(follower)]);
+        world.partition(&[leader], &[follower]);
         for _ in 0..20 {
             world.put(leader, "default", KEY, "value").await;
             sleep(RECOVERY / 20).await;
         }
         for node in [leader, follower] {
             for level in ["linearizable", "eventual:all"] {
-                let write = at_level(put("default", KEY, "value"), level);
+                let write = put("default", KEY, "value").at(level);
                 world
                     .request_with_timeout(node, RECOVERY, write)
                     .await
@@ -417,21 +370,9 @@ fn a_node_that_is_cut_off_from_the_leader_serves_every_level() {
 fn an_increment_on_a_stalled_disk_ends_at_its_deadline() {
     run_simulated(async {
         let world = start(31, 3).await;
-        let options = v1::KeyspaceOptions {
-            conflict: "counter".to_owned(),
-            ..v1::KeyspaceOptions::default()
-        };
-        world.create("counters", options).await;
+        world.create("counters", mixed("counter")).await;
         let increment = || {
-            let request = Request::Update(v1::UpdateRequest {
-                keyspace: "counters".to_owned(),
-                key: KEY.into(),
-                change: Some(v1::Change {
-                    change: Some(v1::change::Change::Increment(1)),
-                }),
-                consistency: level("eventual:one"),
-                ..v1::UpdateRequest::default()
-            });
+            let request = update("counters", KEY, Update::Increment(1)).at(ONE);
             tokio::time::timeout(
                 2 * RECOVERY,
                 world.request_with_timeout(0, RECOVERY, request),
@@ -446,14 +387,10 @@ fn an_increment_on_a_stalled_disk_ends_at_its_deadline() {
 }
 
 /// Starts five nodes with five replicas of the keyspace `five`. Returns the nodes' indexes, the leader first.
-async fn start_five(seed: u64) -> (TestCluster, [usize; 5]) {
+async fn start_five(seed: u64, is_idle: bool) -> (TestCluster, [usize; 5]) {
     let world = start(seed, 5).await;
-    let options = v1::KeyspaceOptions {
-        replication: 5,
-        ..v1::KeyspaceOptions::default()
-    };
-    world.create("five", options).await;
-    let leader = prepare(&world, "five", false).await;
+    world.create("five", replicated(5)).await;
+    let leader = prepare(&world, "five", is_idle).await;
     (world, [0, 1, 2, 3, 4].map(|place| (leader + place) % 5))
 }
 
@@ -463,7 +400,7 @@ fn connect_only(world: &TestCluster, hub: usize, spokes: &[usize]) {
     for one in 0..world.nodes.len() {
         for other in (0..world.nodes.len()).filter(|other| *other != hub) {
             if one != hub || !spokes.contains(&other) {
-                world.network.partition(&[id(one)], &[id(other)]);
+                world.partition(&[one], &[other]);
             }
         }
     }
@@ -472,10 +409,8 @@ fn connect_only(world: &TestCluster, hub: usize, spokes: &[usize]) {
 #[test]
 fn a_leader_whose_quorum_needs_a_stalled_follower_transfers_leadership() {
     run_simulated(async {
-        let (world, [leader, stalled, hub, fourth, fifth]) = start_five(37).await;
-        world
-            .network
-            .partition(&[id(leader)], &[id(fourth), id(fifth)]);
+        let (world, [leader, stalled, hub, fourth, fifth]) = start_five(37, false).await;
+        world.partition(&[leader], &[fourth, fifth]);
         world.disks[stalled].set_sync_latency(Duration::from_secs(25));
         // The first write reveals the stall.
         serves(&world, "five", &[hub]).await;
@@ -486,20 +421,12 @@ fn a_leader_whose_quorum_needs_a_stalled_follower_transfers_leadership() {
 #[test]
 fn explain_reports_a_hub_whose_log_is_too_old_for_it_to_be_elected() {
     run_simulated(async {
-        let (world, [leader, hub, spoke, other_spoke, _]) = start_five(41).await;
+        let (world, [leader, hub, spoke, other_spoke, _]) = start_five(41, false).await;
         world.isolate(hub);
         world.put(leader, "five", KEY, "missed").await;
         connect_only(&world, hub, &[spoke, other_spoke]);
         sleep(2 * RECOVERY).await;
-        let explain = v1::ExplainRequest {
-            keyspace: "five".to_owned(),
-            key: None,
-        };
-        let levels = world.gateways[spoke]
-            .admin()
-            .explain(&explain)
-            .unwrap()
-            .levels;
+        let levels = explain(&world, spoke, "five", None);
         assert!(!levels[0].servable, "{:?}", levels[0]);
         assert!(!serves(&world, "five", &[spoke]).await);
     });
@@ -508,10 +435,12 @@ fn explain_reports_a_hub_whose_log_is_too_old_for_it_to_be_elected() {
 #[test]
 fn the_past_delay_of_a_disconnected_peer_does_not_stretch_timeouts() {
     run_simulated(async {
-        let (world, [leader, hub, spoke, other_spoke, delayed]) = start_five(43).await;
+        let (world, [leader, hub, spoke, other_spoke, delayed]) = start_five(43, false).await;
         let set_delay = |delay| {
             for node in 0..5 {
-                world.network.set_link_latency(id(node), id(delayed), delay);
+                world
+                    .network
+                    .set_link_latency(node_id(node), node_id(delayed), delay);
             }
         };
         set_delay(Duration::from_millis(1_500));
@@ -531,16 +460,13 @@ fn a_stand_in_does_not_forward_a_write_to_a_stalled_replica() {
     run_simulated(async {
         let world = start(47, 4).await;
         let (replicas, _) = world.replicas("default", KEY);
-        let stand_in = (0..4).find(|it| !replicas.contains(it)).unwrap();
+        let stand_in = world.stand_in("default", KEY);
         world.disks[replicas[0]].set_sync_latency(Duration::from_secs(25));
         world.put(replicas[1], "default", KEY, "value").await;
         connect_only(&world, stand_in, &replicas[..1]);
         sleep(RECOVERY).await;
-        let write = at_level(put("default", KEY, "value"), "eventual:one");
+        let write = put("default", KEY, "value").at(ONE);
         let response = world.request_with_timeout(stand_in, RECOVERY, write).await;
-        let Ok(Response::Put(put)) = response else {
-            panic!("{response:?}");
-        };
-        assert_eq!(put.receipt.unwrap().node, id(stand_in).0);
+        assert_eq!(response.unwrap().receipt.unwrap().node, node_id(stand_in).0);
     });
 }

@@ -4,21 +4,18 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_types::{NodeId, Reason};
+use quorate_proto::v1;
+use quorate_simulate::node_id;
+use quorate_types::Reason;
+use quorate_types::causal::Update;
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::cluster::world::{
-    NODES, TestCluster, at_level, eventually, get, level, put, with_cluster,
+use crate::cluster::world::{TestCluster, eventually, with_cluster};
+use crate::requests::{
+    Causal, LINEARIZABLE, Leveled, get, mixed, put, scan, sorted_values, update,
 };
-
-fn fenced() -> Option<v1::Consistency> {
-    Some(v1::Consistency {
-        fence: true,
-        ..v1::Consistency::default()
-    })
-}
+use crate::tasks::holds_by;
 
 async fn put_at(
     world: &TestCluster,
@@ -27,34 +24,21 @@ async fn put_at(
     value: &str,
     at: &str,
 ) -> v1::PutResponse {
-    let request = at_level(put("default", key, value), at);
-    match world.request(node, request).await.unwrap() {
-        Response::Put(put) => put,
-        other => panic!("{other:?}"),
-    }
+    world.call(node, put("default", key, value).at(at)).await
 }
 
 /// All values of a key, sorted.
 async fn values(world: &TestCluster, node: usize, key: &str, at: &str) -> Vec<String> {
-    let request = v1::GetRequest {
-        consistency: level(at),
-        ..get("default", key)
-    };
-    let got = world.get(node, request).await;
-    let entries = got.entry.iter().chain(&got.siblings);
-    let mut values: Vec<String> = entries
-        .map(|entry| String::from_utf8(entry.value.to_vec()).unwrap())
-        .collect();
-    values.sort();
-    values
+    sorted_values(&world.call(node, get("default", key).at(at)).await)
 }
 
 async fn await_committed(world: &TestCluster, node: usize, key: &str, wanted: &[&str]) {
     let deadline = Instant::now() + Duration::from_secs(10);
-    while values(world, node, key, "linearizable").await != wanted {
-        assert!(Instant::now() < deadline, "{key} is not {wanted:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let is_committed = async || values(world, node, key, LINEARIZABLE).await == wanted;
+    assert!(
+        holds_by(deadline, 20, is_committed).await,
+        "{key} is not {wanted:?}"
+    );
 }
 
 #[test]
@@ -64,11 +48,8 @@ fn an_eventual_put_is_absorbed_and_a_strong_one_is_seen_eventually() {
         await_committed(&world, 1, "k", &["tentative"]).await;
         let strong = world.put(2, "default", "k", "strong").await;
         assert_eq!(values(&world, 3, "k", "eventual").await, ["strong"]);
-        let request = v1::GetRequest {
-            consistency: level("eventual"),
-            ..get("default", "k")
-        };
-        let receipt = world.get(3, request).await.receipt.unwrap();
+        let request = get("default", "k").at("eventual");
+        let receipt = world.call(3, request).await.receipt.unwrap();
         assert!(!receipt.tentative, "{receipt:?}");
         assert!(!receipt.context.is_empty());
         assert!(strong.revision > 0);
@@ -79,15 +60,10 @@ fn an_eventual_put_is_absorbed_and_a_strong_one_is_seen_eventually() {
 fn a_scan_of_committed_state_counts_the_siblings_of_its_snapshot() {
     with_cluster(77, |world| async move {
         for (key, value) in [("one", "a"), ("two", "a"), ("two", "b")] {
-            let request = Request::Put(v1::PutRequest {
-                keyspace: "default".to_owned(),
-                key: key.into(),
-                value: value.into(),
-                consistency: level("eventual"),
-                context: Some(Bytes::new()),
-                ..v1::PutRequest::default()
-            });
-            world.request(0, request).await.unwrap();
+            let request = put("default", key, value)
+                .at("eventual")
+                .with_context(Bytes::new());
+            world.call(0, request).await;
         }
         await_committed(&world, 0, "one", &["a"]).await;
         await_committed(&world, 0, "two", &["a", "b"]).await;
@@ -95,15 +71,12 @@ fn a_scan_of_committed_state_counts_the_siblings_of_its_snapshot() {
         world.put(0, "default", "two", "merged").await;
         for (at_revision, expected) in [(before, [0, 0, 1]), (0, [0, 0, 0])] {
             for node in 0..4 {
-                let scan = Request::Scan(v1::ScanRequest {
-                    keyspace: "default".to_owned(),
+                let scan = v1::ScanRequest {
                     keys_only: node % 2 == 0,
                     at_revision,
-                    ..v1::ScanRequest::default()
-                });
-                let Response::Scan(page) = world.request(node, scan).await.unwrap() else {
-                    panic!("expected a page");
+                    ..scan("default", "")
                 };
+                let page = world.call(node, scan).await;
                 let counts: Vec<u32> = page.entries.iter().map(|row| row.siblings).collect();
                 assert_eq!(counts, expected, "node {node} at {at_revision}");
             }
@@ -117,21 +90,12 @@ fn a_fence_shows_what_a_majority_had_acknowledged() {
         for round in 0..20 {
             let (key, value) = (format!("k{round}"), format!("v{round}"));
             put_at(&world, round % 4, &key, &value, "eventual").await;
-            let request = v1::GetRequest {
-                consistency: fenced(),
-                ..get("default", &key)
-            };
-            let got = world.get((round + 1) % 4, request).await;
+            let request = get("default", &key).fenced(true);
+            let got = world.call((round + 1) % 4, request).await;
             assert_eq!(got.entry.unwrap().value, value, "round {round}");
         }
-        let refused = v1::GetRequest {
-            consistency: level("eventual").map(|eventual| v1::Consistency {
-                fence: true,
-                ..eventual
-            }),
-            ..get("default", "k0")
-        };
-        let error = world.request(0, Request::Get(refused)).await.unwrap_err();
+        let refused = get("default", "k0").at("eventual").fenced(true);
+        let error = world.request(0, refused).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::FieldInvalid), "{error}");
     });
 }
@@ -143,8 +107,7 @@ fn a_ladder_falls_back_to_eventual_and_recovers() {
         let old = world.put(0, "default", "k", "old").await;
         let (holders, _) = world.replicas("default", "k");
         // A coordinator that knows no leader decides from its local state.
-        let range = world.nodes[0].catalog();
-        let range = range.keyspace("default").unwrap().route(b"k").0.id;
+        let range = world.range_of("default", "k");
         eventually("all replicas have caught up", || {
             holders.iter().all(|node| {
                 let group = world.nodes[*node].group(range);
@@ -169,12 +132,11 @@ fn a_ladder_falls_back_to_eventual_and_recovers() {
         assert_eq!(receipt.failed.len(), 1, "{receipt:?}");
         assert!(!second.dot.is_empty());
         // The ladder does not wait for a majority that is known to be unreachable.
-        let node = NodeId(isolated as u64 + 1);
-        let others: Vec<NodeId> = (1..=NODES).map(NodeId).filter(|id| *id != node).collect();
+        let others = world.others(&[isolated]);
         eventually("the peers are marked unreachable", || {
             others
                 .iter()
-                .all(|other| !world.nodes[isolated].peer_reachable(*other))
+                .all(|other| !world.nodes[isolated].peer_reachable(node_id(*other)))
         })
         .await;
         let started = Instant::now();
@@ -202,19 +164,10 @@ fn writes_on_both_sides_of_a_partition_become_siblings() {
         world.network.heal();
         await_committed(&world, holders[2], "k", &["majority", "minority"]).await;
         // A write whose context covers both siblings replaces both.
-        let got = world.get(isolated, get("default", "k")).await;
+        let got = world.call(isolated, get("default", "k")).await;
         let context = got.receipt.unwrap().context;
-        let Request::Put(merge) = put("default", "k", "merged") else {
-            panic!("not a put")
-        };
-        let merge = v1::PutRequest {
-            context: Some(context),
-            ..merge
-        };
-        world
-            .request(holders[1], Request::Put(merge))
-            .await
-            .unwrap();
+        let merge = put("default", "k", "merged").with_context(context);
+        world.call(holders[1], merge).await;
         for node in 0..4 {
             assert_eq!(values(&world, node, "k", "linearizable").await, ["merged"]);
         }
@@ -224,33 +177,18 @@ fn writes_on_both_sides_of_a_partition_become_siblings() {
 #[test]
 fn a_counter_counts_in_both_stores() {
     with_cluster(75, |world| async move {
-        let options = v1::KeyspaceOptions {
-            conflict: "counter".to_owned(),
-            ..v1::KeyspaceOptions::default()
-        };
-        world.create("counts", options).await;
+        world.create("counts", mixed("counter")).await;
         for (turn, at) in ["linearizable", "eventual", "linearizable@500 > eventual"]
             .into_iter()
             .cycle()
             .take(9)
             .enumerate()
         {
-            let request = Request::Update(v1::UpdateRequest {
-                keyspace: "counts".to_owned(),
-                key: Bytes::from_static(b"n"),
-                change: Some(v1::Change {
-                    change: Some(v1::change::Change::Increment(1)),
-                }),
-                consistency: level(at),
-                ..v1::UpdateRequest::default()
-            });
-            world.request(turn % 4, request).await.unwrap();
+            let request = update("counts", "n", Update::Increment(1)).at(at);
+            world.call(turn % 4, request).await;
         }
-        let request = v1::GetRequest {
-            consistency: fenced(),
-            ..get("counts", "n")
-        };
-        let typed = world.get(2, request).await.typed.unwrap().value;
+        let request = get("counts", "n").fenced(true);
+        let typed = world.call(2, request).await.typed.unwrap().value;
         assert_eq!(typed, Some(v1::typed_value::Value::Counter(9)));
     });
 }
@@ -259,15 +197,11 @@ fn a_counter_counts_in_both_stores() {
 fn invalid_fences_and_ladders_are_rejected_without_effect() {
     with_cluster(76, |world| async move {
         for refused in ["eventual@5 > linearizable", "linearizable > eventual"] {
-            let request = at_level(put("default", "k", "v"), refused);
+            let request = put("default", "k", "v").at(refused);
             let error = world.request(0, request).await.unwrap_err();
             assert_eq!(error.code(), Code::InvalidArgument, "{refused}: {error}");
         }
-        let scan = Request::Scan(v1::ScanRequest {
-            keyspace: "default".to_owned(),
-            consistency: fenced(),
-            ..v1::ScanRequest::default()
-        });
+        let scan = scan("default", "").fenced(true);
         let error = world.request(0, scan).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::FieldInvalid), "{error}");
         assert_eq!(world.value(0, "default", "k").await, None);

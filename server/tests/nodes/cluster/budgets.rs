@@ -2,15 +2,17 @@
 
 use bytes::Bytes;
 use quorate_gateway::GatewayError;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1;
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{Effect, Reason};
 
 use crate::cluster::indexes::{build, by_town, query};
-use crate::cluster::keys::{op_get, op_put};
 use crate::cluster::splits::split;
 use crate::cluster::transactions::await_settled;
-use crate::cluster::world::{TestCluster, level, strong, with_cluster};
+use crate::cluster::world::{TestCluster, with_cluster};
+use crate::requests::{
+    Call, Leveled, Retryable, batch, get, history, in_mode, op_get, op_put, scan, strong, txn,
+};
 
 const KEYSPACE: &str = "large";
 const VALUE_BYTES: usize = 1_000_000;
@@ -19,11 +21,7 @@ const VALUES_PER_RESPONSE: usize = RESPONSE_MAX_BYTES / VALUE_BYTES;
 
 /// An ordered keyspace with large values at `a` and `z`.
 async fn fill(world: &TestCluster, mode: &str) {
-    let options = v1::KeyspaceOptions {
-        mode: mode.to_owned(),
-        ..strong("ordered")
-    };
-    world.create(KEYSPACE, options).await;
+    world.create(KEYSPACE, in_mode(mode)).await;
     for key in ["a", "z"] {
         world.put(0, KEYSPACE, key, &key.repeat(VALUE_BYTES)).await;
     }
@@ -39,18 +37,10 @@ fn and_put(mut operations: Vec<v1::Operation>, value: &str) -> Vec<v1::Operation
     operations
 }
 
-fn transaction(then: Vec<v1::Operation>) -> v1::TxnRequest {
-    v1::TxnRequest {
-        keyspace: KEYSPACE.to_owned(),
-        then,
-        ..v1::TxnRequest::default()
-    }
-}
-
 async fn too_large(
     world: &TestCluster,
     node: usize,
-    request: Request,
+    request: impl Call,
     effect: Effect,
 ) -> v1::Error {
     let error: GatewayError = world.request(node, request).await.map(drop).unwrap_err();
@@ -68,18 +58,16 @@ async fn written(world: &TestCluster) -> Option<String> {
 fn a_transaction_that_reads_too_much_states_whether_it_wrote() {
     with_cluster(301, |world| async move {
         fill(&world, "strong").await;
-        let fitting =
-            crate::cluster::transactions::txn(&world, 0, transaction(gets(VALUES_PER_RESPONSE, 0)))
-                .await;
+        let fitting = world
+            .call(0, txn(KEYSPACE, gets(VALUES_PER_RESPONSE, 0)))
+            .await;
         assert!(fitting.results.iter().all(|result| result.found));
         for node in 0..4 {
-            let reading = Request::Txn(transaction(gets(100, 0)));
+            let reading = txn(KEYSPACE, gets(100, 0));
             too_large(&world, node, reading, Effect::None).await;
-            let writing = Request::Txn(transaction(and_put(gets(100, 0), &node.to_string())));
+            let writing = txn(KEYSPACE, and_put(gets(100, 0), &node.to_string()));
             let error = too_large(&world, node, writing, Effect::Applied).await;
-            let now = world
-                .get(0, crate::cluster::world::get(KEYSPACE, "written"))
-                .await;
+            let now = world.call(0, get(KEYSPACE, "written")).await;
             let now = now.entry.unwrap();
             assert_eq!(now.value, node.to_string());
             assert_eq!(error.metadata["revision"], now.revision.to_string());
@@ -92,15 +80,7 @@ fn a_transaction_that_reads_too_much_states_whether_it_wrote() {
 fn a_retry_is_answered_within_the_budget_and_writes_nothing() {
     with_cluster(302, |world| async move {
         fill(&world, "strong").await;
-        let request = Request::Txn(v1::TxnRequest {
-            request_id: Some(v1::RequestId {
-                client: 7,
-                sequence: 1,
-                first_tried: world.nodes[0].now().0,
-                retry_age_us: None,
-            }),
-            ..transaction(and_put(gets(0, 100), "first"))
-        });
+        let request = txn(KEYSPACE, and_put(gets(0, 100), "first")).with_id(world.request_id(7, 1));
         let first = too_large(&world, 0, request.clone(), Effect::Applied).await;
         world.put(0, KEYSPACE, "written", "second").await;
         assert_eq!(
@@ -119,14 +99,12 @@ fn a_transaction_across_ranges_has_one_budget() {
         fill(&world, "strong").await;
         split(&world, KEYSPACE, "m").await;
         // The first range exceeds the budget before the commit decision.
-        let early = Request::Txn(transaction(and_put(gets(100, 1), "early")));
+        let early = txn(KEYSPACE, and_put(gets(100, 1), "early"));
         too_large(&world, 0, early, Effect::None).await;
         assert_eq!(written(&world).await, None);
         // Each range's results fit, their sum does not.
-        let late = Request::Txn(transaction(and_put(
-            gets(VALUES_PER_RESPONSE, VALUES_PER_RESPONSE),
-            "late",
-        )));
+        let reads = gets(VALUES_PER_RESPONSE, VALUES_PER_RESPONSE);
+        let late = txn(KEYSPACE, and_put(reads, "late"));
         too_large(&world, 1, late, Effect::Applied).await;
         assert_eq!(written(&world).await.as_deref(), Some("late"));
         await_settled(&world).await;
@@ -142,15 +120,8 @@ fn a_batch_returns_the_values_that_fit_and_applies_its_writes() {
         let reads = levels.map(|at| (at, gets(50, 50)));
         let writes = ["linearizable", "eventual:one"].map(|at| (at, and_put(gets(50, 50), at)));
         for (number, (at, operations)) in reads.into_iter().chain(writes).enumerate() {
-            let batch = Request::Batch(v1::BatchRequest {
-                keyspace: KEYSPACE.to_owned(),
-                operations,
-                consistency: level(at),
-                request_id: None,
-            });
-            let Response::Batch(batch) = world.request(number % 4, batch).await.unwrap() else {
-                panic!("unexpected response");
-            };
+            let batch = batch(KEYSPACE, operations).at(at);
+            let batch = world.call(number % 4, batch).await;
             let (gets, puts) = batch.results.split_at(100);
             assert_eq!(
                 gets.iter().filter(|it| it.found).count(),
@@ -179,14 +150,9 @@ fn an_oversized_history_reports_the_limit_that_fits() {
         for _ in 0..VALUES_PER_RESPONSE {
             world.put(0, KEYSPACE, "a", &"b".repeat(VALUE_BYTES)).await;
         }
-        let history = |limit| {
-            Request::History(v1::HistoryRequest {
-                keyspace: KEYSPACE.to_owned(),
-                key: "a".into(),
-                limit,
-                consistency: None,
-                ..v1::HistoryRequest::default()
-            })
+        let history = |limit| v1::HistoryRequest {
+            limit,
+            ..history(KEYSPACE, "a")
         };
         let error = too_large(&world, 0, history(1000), Effect::None).await;
         assert!(
@@ -194,11 +160,7 @@ fn an_oversized_history_reports_the_limit_that_fits() {
                 .message
                 .contains(&format!("at most {VALUES_PER_RESPONSE} versions"))
         );
-        let Ok(Response::History(fitting)) =
-            world.request(0, history(VALUES_PER_RESPONSE as u32)).await
-        else {
-            panic!("no history");
-        };
+        let fitting = world.call(0, history(VALUES_PER_RESPONSE as u32)).await;
         assert_eq!(fitting.entries.len(), VALUES_PER_RESPONSE);
     });
 }
@@ -220,23 +182,20 @@ fn pages_of_large_values_across_ranges_are_complete() {
             assert!(rows.iter().all(|row| row.value == value));
         };
         let scan = |reverse| v1::ScanRequest {
-            keyspace: KEYSPACE.to_owned(),
             reverse,
             bytes_max: 2 * VALUE_BYTES as u32,
-            ..v1::ScanRequest::default()
+            ..scan(KEYSPACE, "")
         };
-        let page = world.scan(0, scan(false)).await.unwrap();
+        let page = world.call(0, scan(false)).await;
         check(&page.entries, keys.iter().take(2).collect());
-        let page = world.scan(1, scan(true)).await.unwrap();
+        let page = world.call(1, scan(true)).await;
         check(&page.entries, keys.iter().rev().take(2).collect());
-        let by_index = Request::Query(v1::QueryRequest {
+        let by_index = v1::QueryRequest {
             limit: 0,
             bytes_max: 2 * VALUE_BYTES as u32,
             ..query(KEYSPACE, "Ulm", "linearizable")
-        });
-        let Ok(Response::Query(page)) = world.request(2, by_index).await else {
-            panic!("no page");
         };
+        let page = world.call(2, by_index).await;
         check(&page.entries, keys.iter().take(2).collect());
     });
 }
@@ -257,10 +216,7 @@ fn an_aggregate_of_large_terms_comes_in_small_pages() {
         };
         let mut keys = 0;
         loop {
-            let pending = world.request(0, Request::Aggregate(request.clone()));
-            let Response::Aggregate(page) = pending.await.unwrap() else {
-                panic!("unexpected response");
-            };
+            let page = world.call(0, request.clone()).await;
             assert!(prost::Message::encoded_len(&page) < 2 << 20);
             keys += page.groups.iter().map(|group| group.keys).sum::<u64>();
             if page.next_page_token.is_empty() {

@@ -3,33 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quorate_proto::v1;
 use quorate_proto::v1::admin_client::AdminClient;
-use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::RangeId;
 use tokio::time::Instant;
 
 use crate::cluster::access::{AuthCluster, with_token};
-use crate::cluster::world::{TIMEOUT, TestCluster, at_level, get, strong, with_cluster};
+use crate::cluster::world::{TIMEOUT, TestCluster, deadline, with_cluster};
+use crate::requests::{Leveled, get, strong, text};
 
 /// Gives 1000 reads per second, twice the split threshold of these tests.
 const PAUSE: Duration = Duration::from_millis(10);
 const READS_AT_ONCE: u64 = 10;
-
-async fn create(world: &TestCluster, name: &str) {
-    let request = v1::CreateKeyspaceRequest {
-        geography: None,
-        name: name.to_owned(),
-        options: Some(strong("ordered")),
-        split: "auto".to_owned(),
-        together: None,
-        evict_above_bytes: None,
-    };
-    let created = world.gateways[0]
-        .admin()
-        .create_keyspace(request, Instant::now() + TIMEOUT);
-    created.await.unwrap();
-    world.await_catalog(name).await;
-}
 
 fn ranges(world: &TestCluster, keyspace: &str) -> Vec<RangeId> {
     let catalog = world.nodes[0].catalog();
@@ -40,15 +25,17 @@ fn ranges(world: &TestCluster, keyspace: &str) -> Vec<RangeId> {
 /// Reads a key at the leader of its range.
 async fn read(world: &TestCluster, keyspace: &str, key: &str) {
     if let (_, Some(leader)) = world.replicas(keyspace, key) {
-        let request = at_level(Request::Get(get(keyspace, key)), "stale");
-        world.request(leader, request).await.unwrap();
+        let request = get(keyspace, key).at("stale");
+        world.call(leader, request).await;
     }
 }
 
 #[test]
 fn a_busy_range_splits_at_its_load_midpoint() {
     with_cluster(91, |world| async move {
-        create(&world, "spread").await;
+        world
+            .create_splitting("spread", strong("ordered"), "auto")
+            .await;
         let until = Instant::now() + 3 * TIMEOUT;
         let mut turn = 0;
         while ranges(&world, "spread").len() < 2 {
@@ -64,7 +51,7 @@ fn a_busy_range_splits_at_its_load_midpoint() {
             .ranges(&ranges_request("spread"))
             .await
             .unwrap();
-        let middle = String::from_utf8(response.ranges[1].start.to_vec()).unwrap();
+        let middle = text(&response.ranges[1].start);
         assert!(("30"..="70").contains(&&*middle), "{middle}");
     });
 }
@@ -79,7 +66,9 @@ fn ranges_request(keyspace: &str) -> v1::RangesRequest {
 #[test]
 fn a_range_with_one_hot_key_reports_it_and_does_not_split() {
     with_cluster(92, |world| async move {
-        create(&world, "single").await;
+        world
+            .create_splitting("single", strong("ordered"), "auto")
+            .await;
         let until = Instant::now() + 2 * TIMEOUT;
         let mut turn = 0;
         while Instant::now() < until {
@@ -109,7 +98,7 @@ fn a_range_with_one_hot_key_reports_it_and_does_not_split() {
 
 /// Reads a key until `status` reports it as hot to root.
 async fn make_hot(guarded: &AuthCluster, key: &str) {
-    let until = Instant::now() + TIMEOUT;
+    let until = deadline();
     while hot_keys(guarded, &guarded.root).await != [key] {
         assert!(Instant::now() < until, "{key} is not reported as hot");
         for _ in 0..1_000 {
@@ -126,8 +115,7 @@ async fn hot_keys(guarded: &AuthCluster, user: &str) -> Vec<String> {
         .status(with_token(user, v1::StatusRequest::default()))
         .await;
     let hot = status.unwrap().into_inner().hot_keys.into_iter();
-    hot.map(|hot| String::from_utf8(hot.key.to_vec()).unwrap())
-        .collect()
+    hot.map(|hot| text(&hot.key)).collect()
 }
 
 /// The hot key that `explain` reports to a user for the range of `key`.
@@ -139,7 +127,7 @@ async fn explained_hot_key(guarded: &AuthCluster, user: &str, key: &str) -> Stri
     let mut admin = AdminClient::new(guarded.channel().await);
     let response = admin.explain(with_token(user, request)).await.unwrap();
     let hot = response.into_inner().hot_key.unwrap();
-    String::from_utf8(hot.key.to_vec()).unwrap()
+    text(&hot.key)
 }
 
 #[test]

@@ -4,41 +4,21 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_gateway::{GatewayError, recorder};
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_types::NodeId;
+use quorate_gateway::recorder;
+use quorate_proto::v1;
+use quorate_simulate::node_id;
 
-use crate::cluster::world::{TestCluster, eventually, get, level, put, with_cluster};
+use crate::cluster::world::{TestCluster, eventually, with_cluster};
+use crate::requests::{Causal, Leveled, ONE, get, put};
 
 /// Number of writes after which replicas have latency samples for each other.
 const PUTS: usize = 40;
 const PUT_INTERVAL: Duration = Duration::from_millis(5);
 
-async fn put_at(
-    world: &TestCluster,
-    node: usize,
-    (key, value): (&str, &str),
-    at: &str,
-) -> Result<Response, GatewayError> {
-    let Request::Put(put) = put("default", key, value) else {
-        unreachable!("expected a put");
-    };
-    let request = Request::Put(v1::PutRequest {
-        consistency: level(at),
-        // An empty context replaces nothing.
-        context: Some(Bytes::new()),
-        ..put
-    });
-    world.request(node, request).await
-}
-
-async fn get_at(world: &TestCluster, node: usize, key: &str, at: &str) -> v1::GetResponse {
-    let consistency = level(at);
-    let request = v1::GetRequest {
-        consistency,
-        ..get("default", key)
-    };
-    world.get(node, request).await
+/// A put with an empty context, which replaces nothing.
+async fn add_sibling(world: &TestCluster, node: usize, key: &str, value: &str, at: &str) {
+    let request = put("default", key, value).at(at).with_context(Bytes::new());
+    world.call(node, request).await;
 }
 
 #[test]
@@ -55,20 +35,16 @@ fn conflicts_and_rungs_are_counted() {
         };
         for value in ["one", "two"] {
             // The two writes are concurrent.
-            put_at(&world, holder, ("k", value), "eventual:one")
-                .await
-                .unwrap();
+            add_sibling(&world, holder, "k", value, "eventual:one").await;
         }
         assert_metric(r#"quorate_conflicts_made_total{keyspace="default"} 1"#);
-        let got = get_at(&world, holder, "k", "eventual:one").await;
+        let got = world.call(holder, get("default", "k").at(ONE)).await;
         assert_eq!(got.siblings.len(), 1);
         assert_metric(r#"quorate_conflicts_seen_total{keyspace="default"} 1"#);
 
         world.isolate(holder);
         let ladder = "linearizable@200 > eventual:one";
-        put_at(&world, holder, ("other", "value"), ladder)
-            .await
-            .unwrap();
+        add_sibling(&world, holder, "other", "value", ladder).await;
         assert_metric(r#"quorate_gateway_rungs_total{op="put",level="eventual",rung="1"} 1"#);
         assert_metric(r#"quorate_gateway_rungs_total{op="put",level="eventual",rung="0"} 2"#);
     });
@@ -79,30 +55,29 @@ fn eventual_read_receipts_estimate_staleness() {
     with_cluster(88, |world| async move {
         let holders = world.replicas("default", "k").0;
         let coordinator = holders[0];
-        let first = get_at(&world, coordinator, "k", "eventual:one").await;
+        let first = world.call(coordinator, get("default", "k").at(ONE)).await;
         let estimate = |got: v1::GetResponse| got.receipt.unwrap().visible_after_us;
         assert_eq!(estimate(first), None, "no samples yet");
         let keys = (0..).map(|key: u32| format!("{key}"));
         // The node coordinates only keys that it holds.
         let held = keys.filter(|key| world.replicas("default", key).0.contains(&coordinator));
         for key in held.take(PUTS) {
-            let done = put_at(&world, coordinator, (&key, "v"), "eventual:one").await;
-            done.unwrap();
+            add_sibling(&world, coordinator, &key, "v", ONE).await;
             // Puts that arrive together are replicated in one batch and yield only one sample.
             tokio::time::sleep(PUT_INTERVAL).await;
         }
         // The previous estimate is cached for a second.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        let after = estimate(get_at(&world, coordinator, "k", "eventual:one").await);
+        let after = estimate(world.call(coordinator, get("default", "k").at(ONE)).await);
         assert!(after.is_some_and(|micros| micros < 1_000_000), "{after:?}");
 
-        let isolated = NodeId(holders[1] as u64 + 1);
+        let isolated = node_id(holders[1]);
         world.isolate(holders[1]);
         eventually("the peer is marked unreachable", || {
             !world.nodes[coordinator].peer_reachable(isolated)
         })
         .await;
-        let partitioned = estimate(get_at(&world, coordinator, "k", "eventual:one").await);
+        let partitioned = estimate(world.call(coordinator, get("default", "k").at(ONE)).await);
         assert_eq!(
             partitioned, None,
             "an unreachable replica's lag is unbounded"

@@ -3,28 +3,24 @@
 use quorate_client::{Client, ClientOptions};
 use quorate_cluster::environment::{Clock, SystemClock};
 use quorate_proto::v1;
-use quorate_proto::v1::change_access_request::{Change, RoleGrant};
+use quorate_proto::v1::change_access_request::Change;
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tonic::Code;
 
-use crate::cluster::access::AuthCluster;
+use crate::cluster::access::{AuthCluster, role_grant};
+use crate::cluster::cross_site;
 
 /// Returns the HTTP status and the JSON body of a console endpoint.
 async fn fetch(guarded: &AuthCluster, page: &str, token: &str) -> (u16, Value) {
-    let mut socket = TcpStream::connect(guarded.http).await.unwrap();
     let verb = if page.starts_with("do/") {
         "POST"
     } else {
         "GET"
     };
-    let request = format!(
-        "{verb} /console/data/{page} HTTP/1.1\r\nquorate-console: 1\r\nhost: x\r\nauthorization: Bearer {token}\r\nconnection: close\r\n\r\n"
-    );
-    socket.write_all(request.as_bytes()).await.unwrap();
-    let mut response = String::new();
-    socket.read_to_string(&mut response).await.unwrap();
+    let token = format!("authorization: Bearer {token}");
+    let headers = ["quorate-console: 1", "host: x", &token];
+    let target = format!("{verb} /console/data/{page}");
+    let response = cross_site::fetch(guarded.http, &target, &headers, "").await;
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     (status, serde_json::from_str(body).unwrap_or_default())
@@ -118,18 +114,8 @@ fn a_rollback_needs_write_permission_and_a_current_preview() {
             )
         };
 
-        guarded.change(Change::AddRole("reads".to_owned())).await;
-        let grant = v1::Grant {
-            keyspace: "default".to_owned(),
-            permissions: vec![v1::Permission::Read.into()],
-            ..Default::default()
-        };
-        guarded
-            .change(Change::Grant(RoleGrant {
-                role: "reads".to_owned(),
-                grant: Some(grant),
-            }))
-            .await;
+        let reads = role_grant("reads", "default", "", &[v1::Permission::Read]);
+        guarded.role(reads).await;
         let reader = guarded.user("reader", &["reads"]).await;
         let seen = rollback_path(&reader).await;
         assert_eq!(fetch(&guarded, &seen, &reader).await.0, 403);

@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_gateway::GatewayError;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1;
 use quorate_types::Reason;
 use tonic::Code;
 
-use crate::cluster::world::{TestCluster, get, level, put, with_cluster};
-
-const NEW_SESSION: Bytes = Bytes::from_static(&[0]);
+use crate::cluster::world::{TestCluster, with_cluster};
+use crate::requests::{Leveled, NEW_SESSION, ONE, get, in_mode, level, put};
 
 async fn wait(
     world: &TestCluster,
@@ -18,11 +17,8 @@ async fn wait(
     request: v1::AwaitConvergedRequest,
     within: Duration,
 ) -> Result<v1::Receipt, GatewayError> {
-    let pending = world.request_with_timeout(node, within, Request::AwaitConverged(request));
-    match pending.await? {
-        Response::AwaitConverged(done) => Ok(done.receipt.unwrap()),
-        other => panic!("{other:?}"),
-    }
+    let done = world.request_with_timeout(node, within, request).await?;
+    Ok(done.receipt.unwrap())
 }
 
 fn token_request(keyspace: &str, token: &Bytes) -> v1::AwaitConvergedRequest {
@@ -40,21 +36,10 @@ async fn put_in_session(
     at: Option<&str>,
     token: &Bytes,
 ) -> Bytes {
-    let Request::Put(request) = put(keyspace, key, "v") else {
-        unreachable!()
-    };
-    let consistency = at.and_then(level).unwrap_or_default();
-    let request = Request::Put(v1::PutRequest {
-        consistency: Some(v1::Consistency {
-            session_token: token.clone(),
-            ..consistency
-        }),
-        ..request
-    });
-    match world.request(node, request).await.unwrap() {
-        Response::Put(put) => put.receipt.unwrap().session_token,
-        other => panic!("{other:?}"),
-    }
+    let mut request = put(keyspace, key, "v");
+    request.consistency = at.and_then(level);
+    let written = world.call(node, request.in_session(token)).await;
+    written.receipt.unwrap().session_token
 }
 
 #[test]
@@ -65,11 +50,7 @@ fn await_converged_returns_once_all_primaries_have_the_writes() {
             ("mixed", Some("eventual:one")),
             ("eventual", Some("eventual:one")),
         ] {
-            let options = v1::KeyspaceOptions {
-                mode: mode.to_owned(),
-                ..v1::KeyspaceOptions::default()
-            };
-            world.create(mode, options).await;
+            world.create(mode, in_mode(mode)).await;
             let mut token = NEW_SESSION;
             for (node, key) in ["a", "b", "c", "d"].into_iter().enumerate() {
                 token = put_in_session(&world, node, (mode, key), at, &token).await;
@@ -87,15 +68,8 @@ fn await_converged_returns_once_all_primaries_have_the_writes() {
                 } else {
                     "stale"
                 };
-                let consistency = level(at).map(|consistency| v1::Consistency {
-                    session_token: receipt.session_token.clone(),
-                    ..consistency
-                });
-                let request = v1::GetRequest {
-                    consistency,
-                    ..get(mode, "d")
-                };
-                let got = world.get(node, request).await;
+                let request = get(mode, "d").at(at).in_session(&receipt.session_token);
+                let got = world.call(node, request).await;
                 assert_eq!(got.entry.unwrap().value, "v", "{mode} at {node}");
                 assert!(!got.receipt.unwrap().tentative);
             }
@@ -145,11 +119,8 @@ fn await_converged_needs_either_a_context_or_a_token() {
             &NEW_SESSION,
         )
         .await;
-        let request = v1::GetRequest {
-            consistency: level("eventual:one"),
-            ..get("default", "k")
-        };
-        let context = world.get(1, request).await.receipt.unwrap().context;
+        let request = get("default", "k").at(ONE);
+        let context = world.call(1, request).await.receipt.unwrap().context;
         let request = v1::AwaitConvergedRequest {
             keyspace: "default".to_owned(),
             key: Bytes::from_static(b"k"),

@@ -5,12 +5,14 @@ use std::time::Duration;
 use quorate_cluster::environment::Clock;
 use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion};
 use quorate_proto::internal::Command;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1;
 use quorate_types::Reason;
-use tokio::time::{Instant, sleep};
+use quorate_types::causal::Update;
+use tokio::time::sleep;
 
 use crate::cluster::upgrades::set_cluster_version;
-use crate::cluster::world::{TIMEOUT, TestCluster, at_level, get, level, strong, with_cluster};
+use crate::cluster::world::{TestCluster, deadline, with_cluster};
+use crate::requests::{Leveled, get, op_put, put, scan, strong, txn, update, with_policy};
 
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
 const SECOND: Duration = Duration::from_secs(1);
@@ -29,16 +31,13 @@ const TARGETS: [(&str, &str, &str, &str); 6] = [
 /// Commits an entry a year ahead, as a leader of an earlier release did with a wrong clock.
 async fn move_range_ahead(world: &TestCluster, keyspace: &str) {
     let node = &world.nodes[world.leader(keyspace, "k").await];
-    let range = node.catalog().keyspace(keyspace).unwrap().route(b"k").0.id;
+    let range = world.range_of(keyspace, "k");
     let command = Command {
         proposed: node.now().saturating_add(YEAR).0,
         ..Command::default()
     };
     let group = node.group(range).unwrap();
-    group
-        .propose(command, Instant::now() + TIMEOUT)
-        .await
-        .unwrap();
+    group.propose(command, deadline()).await.unwrap();
     sleep(SECOND).await;
 }
 
@@ -51,45 +50,32 @@ async fn set_clocks(world: &TestCluster, years: i64) {
 
 async fn create_targets(world: &TestCluster) {
     for (name, mode, conflict, _) in TARGETS {
-        let options = v1::KeyspaceOptions {
-            mode: mode.to_owned(),
-            conflict: conflict.to_owned(),
-            ..v1::KeyspaceOptions::default()
-        };
-        world.create(name, options).await;
+        world.create(name, with_policy(mode, conflict)).await;
     }
     sleep(SECOND).await;
 }
 
-fn put_with_ttl(keyspace: &str, key: &'static str, ttl: Duration) -> Request {
-    Request::Put(v1::PutRequest {
-        keyspace: keyspace.to_owned(),
-        key: key.into(),
+fn put_with_ttl(keyspace: &str, key: &str, ttl: Duration) -> v1::PutRequest {
+    v1::PutRequest {
         ttl_ms: ttl.as_millis() as u64,
-        ..v1::PutRequest::default()
-    })
+        ..put(keyspace, key, "")
+    }
 }
 
 async fn increment_counters(world: &TestCluster, key: &'static str, ttl: Duration) {
     for (keyspace, .., at) in TARGETS.into_iter().filter(|it| !it.2.is_empty()) {
-        let request = Request::Update(v1::UpdateRequest {
-            keyspace: keyspace.to_owned(),
-            key: key.into(),
-            change: Some(v1::Change {
-                change: Some(v1::change::Change::Increment(1)),
-            }),
+        let request = v1::UpdateRequest {
             ttl_ms: ttl.as_millis() as u64,
-            consistency: level(at),
-            ..v1::UpdateRequest::default()
-        });
-        world.request(0, request).await.unwrap();
+            ..update(keyspace, key, Update::Increment(1)).at(at)
+        };
+        world.call(0, request).await;
     }
 }
 
 async fn write_all(world: &TestCluster, key: &'static str, ttl: Duration) {
     for (keyspace, .., at) in TARGETS.into_iter().filter(|it| it.2.is_empty()) {
-        let request = at_level(put_with_ttl(keyspace, key, ttl), at);
-        world.request(0, request).await.unwrap();
+        let request = put_with_ttl(keyspace, key, ttl).at(at);
+        world.call(0, request).await;
     }
     increment_counters(world, key, ttl).await;
 }
@@ -97,11 +83,8 @@ async fn write_all(world: &TestCluster, key: &'static str, ttl: Duration) {
 /// Checks that the key is gone if `sum` is zero. Otherwise it must report an expiry within [`LONG_TTL`].
 async fn check_all(world: &TestCluster, key: &str, sum: i64) {
     for (keyspace, .., at) in TARGETS {
-        let request = v1::GetRequest {
-            consistency: level(at),
-            ..get(keyspace, key)
-        };
-        let got = world.get(1, request).await;
+        let request = get(keyspace, key).at(at);
+        let got = world.call(1, request).await;
         assert_eq!(got.found, sum > 0, "{keyspace}/{key}");
         let Some(entry) = got.entry else { continue };
         if let Some(typed) = got.typed {
@@ -181,12 +164,8 @@ fn finishing_the_upgrade_repairs_scans_and_transactions_and_keeps_history() {
         set_cluster_version(&world, ClusterVersion(9)).await;
         sleep(SECOND).await;
         move_range_ahead(&world, "parts").await;
-        let scan = |at| v1::ScanRequest {
-            keyspace: "parts".to_owned(),
-            consistency: level(at),
-            ..v1::ScanRequest::default()
-        };
-        let error = world.scan(0, scan("linearizable")).await.unwrap_err();
+        let scan = |at| scan("parts", "").at(at);
+        let error = world.request(0, scan("linearizable")).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::RevisionFuture));
         let alarm = async || {
             world.nodes[0]
@@ -202,17 +181,13 @@ fn finishing_the_upgrade_repairs_scans_and_transactions_and_keeps_history() {
         set_cluster_version(&world, CLUSTER_VERSION).await;
         sleep(SECOND).await;
         assert_eq!(alarm().await, "");
-        let puts = ["a", "b", "c", "d", "k"].map(|key| crate::cluster::keys::op_put(key, "3"));
-        let request = v1::TxnRequest {
-            keyspace: "parts".to_owned(),
-            then: puts.to_vec(),
-            ..v1::TxnRequest::default()
-        };
-        world.request(0, Request::Txn(request)).await.unwrap();
+        let puts = ["a", "b", "c", "d", "k"].map(|key| op_put(key, "3"));
+        let request = txn("parts", puts.to_vec());
+        world.call(0, request).await;
         sleep(2 * SECOND).await;
         for node in 0..world.nodes.len() {
             for at in ["bounded:1000", "linearizable", "stale"] {
-                let page = world.scan(node, scan(at)).await.unwrap();
+                let page = world.call(node, scan(at)).await;
                 assert_eq!(page.entries.len(), puts.len(), "{at}");
             }
         }
@@ -220,7 +195,7 @@ fn finishing_the_upgrade_repairs_scans_and_transactions_and_keeps_history() {
             at_revision: first,
             ..get("parts", "k")
         };
-        assert_eq!(world.get(0, past).await.entry.unwrap().value, "1");
+        assert_eq!(world.call(0, past).await.entry.unwrap().value, "1");
     });
 }
 
@@ -232,11 +207,8 @@ fn an_isolated_replica_with_future_revisions_reports_its_true_age() {
         let (holders, leader) = world.replicas("default", "k");
         let follower = holders.into_iter().find(|it| Some(*it) != leader).unwrap();
         let age_ms = async |at: &str| {
-            let request = at_level(Request::Get(get("default", "k")), at);
-            match world.request_with_timeout(follower, SECOND, request).await {
-                Ok(Response::Get(got)) => got.receipt.unwrap().staleness_ms,
-                Ok(_) | Err(_) => None,
-            }
+            let got = world.request_with_timeout(follower, SECOND, get("default", "k").at(at));
+            got.await.ok()?.receipt.unwrap().staleness_ms
         };
         assert_eq!(age_ms("bounded:5000").await, Some(0));
         world.isolate(follower);

@@ -2,24 +2,22 @@
 
 use std::time::Duration;
 
-use quorate_proto::v1::change::{Change as Of, Field, Fields};
-use quorate_proto::v1::{self, pipeline_request::Request, typed_value::Value};
+use quorate_proto::v1::{self, typed_value::Value};
+use quorate_types::causal::Update;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::splits::{KEYSPACE, split};
-use crate::cluster::world::{TestCluster, get, level, with_cluster};
+use crate::cluster::world::{TestCluster, with_cluster};
+use crate::requests::{Leveled, ONE, get, update, with_policy};
 
 const KEY: &str = "k";
 const TTL: Duration = Duration::from_secs(20);
-const ONE: &str = "eventual:one";
 
 /// Creates the keyspace, and returns the nodes that hold the key.
 async fn create(world: &TestCluster, mode: &str, conflict: &str) -> Vec<usize> {
     let options = v1::KeyspaceOptions {
-        mode: mode.to_owned(),
-        conflict: conflict.to_owned(),
         ttl_ms: Some(TTL.as_secs() * 1_000),
-        ..v1::KeyspaceOptions::default()
+        ..with_policy(mode, conflict)
     };
     world.create(KEYSPACE, options).await;
     sleep(Duration::from_secs(2)).await;
@@ -28,40 +26,20 @@ async fn create(world: &TestCluster, mode: &str, conflict: &str) -> Vec<usize> {
 
 /// Increments the key, or a field of it if it is a map.
 async fn increment(world: &TestCluster, node: usize, amount: i64, at: &str) {
-    let change = |change| {
-        Some(v1::Change {
-            change: Some(change),
-        })
-    };
     let catalog = world.nodes[node].catalog();
-    let mut update = Of::Increment(amount);
+    let mut change = Update::Increment(amount);
     if catalog.keyspace(KEYSPACE).unwrap().options.conflict == quorate_types::ConflictPolicy::Map {
-        let field = Field {
-            name: "field".into(),
-            change: change(update),
-        };
-        update = Of::Fields(Fields {
-            fields: vec![field],
-        });
+        change = Update::Fields(vec![("field".into(), change)]);
     }
-    let request = Request::Update(v1::UpdateRequest {
-        keyspace: KEYSPACE.to_owned(),
-        key: KEY.into(),
-        change: change(update),
-        consistency: level(at),
-        ..v1::UpdateRequest::default()
-    });
-    world.request(node, request).await.unwrap();
+    let request = update(KEYSPACE, KEY, change).at(at);
+    world.call(node, request).await;
 }
 
 async fn assert_sum(world: &TestCluster, levels: &[&str], expected: Option<i64>) {
     for at in levels {
         for node in 0..world.nodes.len() {
-            let request = v1::GetRequest {
-                consistency: level(at),
-                ..get(KEYSPACE, KEY)
-            };
-            let typed = world.get(node, request).await.typed;
+            let request = get(KEYSPACE, KEY).at(at);
+            let typed = world.call(node, request).await.typed;
             let sum = typed.map(|typed| match typed.value.unwrap() {
                 Value::Counter(sum) => sum,
                 Value::Map(map) => map.fields[0].counter.unwrap(),

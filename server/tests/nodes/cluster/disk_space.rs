@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use quorate_gateway::{GatewayError, Limits};
-use quorate_proto::v1::{self, pipeline_request::Request};
+use quorate_proto::v1;
 use quorate_types::{Effect, NodeId, Reason};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::cluster::eventual_prefixes::delete_prefix;
-use crate::cluster::world::{TIMEOUT, TestCluster, at_level, eventually, get, put, run_simulated};
+use crate::cluster::world::{TestCluster, eventually, run_simulated};
+use crate::requests::{Leveled, get, in_mode, lease_grant, put};
 
 const MIB: u64 = 1 << 20;
 const VALUE_BYTES: usize = 120_000;
@@ -21,10 +22,9 @@ async fn start(capacity: u64, mode: &str) -> TestCluster {
         .iter()
         .for_each(|disk| disk.set_capacity(capacity));
     let options = v1::KeyspaceOptions {
-        mode: mode.to_owned(),
         partitioning: "ordered".to_owned(),
         history_ms: (mode != "eventual").then_some(10_000),
-        ..Default::default()
+        ..in_mode(mode)
     };
     world.create("bulk", options).await;
     sleep(Duration::from_secs(2)).await;
@@ -37,10 +37,7 @@ async fn write(world: &TestCluster, number: usize, level: &str) -> Result<(), Ga
         &format!("key/{number:04}"),
         &"v".repeat(VALUE_BYTES),
     );
-    world
-        .request(number % 3, at_level(request, level))
-        .await
-        .map(drop)
+    world.request(number % 3, request.at(level)).await.map(drop)
 }
 
 /// Writes until the alarm stays. Returns the number of keys.
@@ -80,36 +77,19 @@ async fn await_space(world: &TestCluster) {
 fn fill_and_recover(mode: &str, level: &str) {
     run_simulated(async {
         let world = start(40 * MIB, mode).await;
-        let (keyspace, id) = ("default".to_owned(), 7);
-        let grant = v1::LeaseGrantRequest {
-            keyspace: keyspace.clone(),
-            id,
-            ttl_ms: 600_000,
-            ..Default::default()
-        };
-        world.request(0, Request::LeaseGrant(grant)).await.unwrap();
+        world.call(0, lease_grant("default", 7, 600_000)).await;
         let keys = fill(&world, level).await;
         assert!(keys > 100, "{mode}: only {keys} keys fit");
         let reports = world.nodes[0].reports(&Default::default()).await;
         let mut nodes = reports.into_iter().filter_map(|(_, report)| report?.node);
         assert!(nodes.any(|node| node.alarms == ["disk-full"]), "{mode}");
-        assert!(world.get(1, get("bulk", "key/0000")).await.found);
+        assert!(world.call(1, get("bulk", "key/0000")).await.found);
         let renewal = v1::LeaseKeepAliveRequest {
-            keyspace,
-            ids: vec![id],
+            keyspace: "default".to_owned(),
+            ids: vec![7],
         };
-        world
-            .request(2, Request::LeaseKeepAlive(renewal))
-            .await
-            .unwrap();
-        let split = v1::SplitRangeRequest {
-            keyspace: "bulk".to_owned(),
-            key: "key/0050".into(),
-        };
-        let split = world.gateways[0]
-            .admin()
-            .split_range(&split, Instant::now() + TIMEOUT)
-            .await;
+        world.call(2, renewal).await;
+        let split = world.request_split(0, "bulk", "key/0050").await;
         assert_eq!(split.is_err(), mode == "eventual", "{split:?}");
         sleep(Duration::from_secs(3)).await;
 
@@ -146,7 +126,7 @@ fn a_majority_continues_without_a_disk_that_another_program_has_filled() {
             for number in 0..100 {
                 write(&world, number, level).await.unwrap();
             }
-            assert!(world.get(full, get("bulk", "key/0099")).await.found);
+            assert!(world.call(full, get("bulk", "key/0099")).await.found);
             assert!(world.nodes[full].is_disk_bypassed());
 
             world.disks[full].leave_free(u64::MAX);

@@ -1,10 +1,11 @@
 //! Prefix deletes at eventual levels.
 
 use bytes::Bytes;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1;
 
 use crate::cluster::splits::split;
-use crate::cluster::world::{TestCluster, at_level, level, put, with_cluster};
+use crate::cluster::world::{TestCluster, with_cluster};
+use crate::requests::{Leveled, delete, in_mode, put, scan};
 
 /// Takes all steps of a prefix delete, each at another node. Returns the number of deleted keys.
 pub async fn delete_prefix(
@@ -15,21 +16,16 @@ pub async fn delete_prefix(
 ) -> u64 {
     let (mut deleted, mut page_token) = (0, Bytes::new());
     for node in (0..world.nodes.len()).cycle() {
-        let request = Request::Delete(v1::DeleteRequest {
-            keyspace: keyspace.to_owned(),
-            key: prefix.into(),
+        let request = v1::DeleteRequest {
             prefix: true,
-            consistency: level(at),
             page_token,
-            ..v1::DeleteRequest::default()
-        });
+            ..delete(keyspace, prefix).at(at)
+        };
         if at == "eventual" && node == 1 {
             // An attempt whose response is lost.
-            world.request(0, request.clone()).await.unwrap();
+            world.call(0, request.clone()).await;
         }
-        let Response::Delete(step) = world.request(node, request).await.unwrap() else {
-            panic!("unexpected response");
-        };
+        let step = world.call(node, request).await;
         (deleted, page_token) = (deleted + step.deleted, step.next_page_token);
         if page_token.is_empty() {
             break;
@@ -46,23 +42,12 @@ fn exactly_the_keys_with_the_prefix_are_deleted() {
             ("hashed", "eventual", "hash(3)", 20),
             ("mixed", "mixed", "ordered", 20),
         ] {
-            let (mode, partitioning) = (mode.to_owned(), partitioning.to_owned());
-            world
-                .create(
-                    name,
-                    v1::KeyspaceOptions {
-                        mode,
-                        partitioning,
-                        ..Default::default()
-                    },
-                )
-                .await;
+            let mut options = in_mode(mode);
+            options.partitioning = partitioning.to_owned();
+            world.create(name, options).await;
             let keys = (0..count).map(|number| format!("p/{number:03}"));
             for key in keys.chain(["p", "p0"].map(String::from)) {
-                world
-                    .request(0, at_level(put(name, &key, "v"), "eventual"))
-                    .await
-                    .unwrap();
+                world.call(0, put(name, &key, "v").at("eventual")).await;
             }
             if name != "hashed" {
                 split(&world, name, "p/010").await;
@@ -77,12 +62,8 @@ fn exactly_the_keys_with_the_prefix_are_deleted() {
                 0,
                 "{name}"
             );
-            let scan = v1::ScanRequest {
-                keyspace: name.to_owned(),
-                consistency: level("eventual"),
-                ..Default::default()
-            };
-            let left = world.scan(1, scan).await.unwrap().entries;
+            let scan = scan(name, "").at("eventual");
+            let left = world.call(1, scan).await.entries;
             assert_eq!(
                 Vec::from_iter(left.into_iter().map(|row| row.key)),
                 ["p", "p0"],

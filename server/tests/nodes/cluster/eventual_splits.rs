@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use quorate_cluster::version::CLUSTER_VERSION;
-use quorate_proto::v1::{self, pipeline_request::Request};
+use quorate_proto::v1;
 use quorate_types::Splitting;
 use quorate_types::limits::RANGE_ANCESTORS_MAX;
 use quorate_types::planted::Bug;
@@ -17,57 +16,36 @@ use crate::cluster::mixed_splits::put_eventual;
 use crate::cluster::splits::{KEYSPACE, await_settled, ranges, split};
 use crate::cluster::transactions::assert_bug_detected;
 use crate::cluster::watches::{start_watch, watch};
-use crate::cluster::world::{
-    TIMEOUT, TestCluster, at_level, eventually, get, level, put, strong, with_cluster,
-};
+use crate::cluster::world::{TestCluster, deadline, eventually, with_cluster};
+use crate::requests::{Call, Leveled, NEW_SESSION, ONE, delete, get, in_mode, put, scan, text};
+use crate::tasks::retry;
 
 type Contents = BTreeMap<String, String>;
 
 async fn create(world: &TestCluster, mode: &str, splitting: Splitting) {
-    let version = || world.nodes[1].catalog().cluster_version();
-    eventually("the version is raised", || version() == CLUSTER_VERSION).await;
-    let request = v1::CreateKeyspaceRequest {
-        name: KEYSPACE.to_owned(),
-        options: Some(v1::KeyspaceOptions {
-            mode: mode.to_owned(),
-            ..strong("ordered")
-        }),
-        split: splitting.to_string(),
-        ..v1::CreateKeyspaceRequest::default()
-    };
-    let created = world.gateways[0]
-        .admin()
-        .create_keyspace(request, Instant::now() + TIMEOUT);
-    created.await.unwrap();
-    world.await_catalog(KEYSPACE).await;
+    world.await_current_version().await;
+    world
+        .create_splitting(KEYSPACE, in_mode(mode), &splitting.to_string())
+        .await;
 }
 
 /// Puts a value, or deletes the key if there is none.
 async fn write(world: &TestCluster, node: usize, key: &str, value: Option<&str>, at: &str) {
     let request = match value {
-        Some(value) => at_level(put(KEYSPACE, key, value), at),
-        None => Request::Delete(v1::DeleteRequest {
-            keyspace: KEYSPACE.to_owned(),
-            key: key.to_owned().into(),
-            consistency: level(at),
-            ..v1::DeleteRequest::default()
-        }),
+        Some(value) => put(KEYSPACE, key, value).at(at).untyped(),
+        None => delete(KEYSPACE, key).at(at).untyped(),
     };
-    world.request(node, request).await.unwrap();
+    world.call(node, request).await;
 }
 
 async fn contents(world: &TestCluster, node: usize) -> Option<Contents> {
-    let mut request = v1::ScanRequest {
-        keyspace: KEYSPACE.to_owned(),
-        consistency: level("eventual:one"),
-        ..v1::ScanRequest::default()
-    };
-    let (mut found, text) = (Contents::new(), |it: Bytes| String::from_utf8(it.into()));
+    let mut request = scan(KEYSPACE, "").at(ONE);
+    let mut found = Contents::new();
     loop {
-        let page = world.scan(node, request.clone()).await.ok()?;
+        let page = world.request(node, request.clone()).await.ok()?;
         for row in page.entries {
             assert_eq!(row.siblings, 0, "{row:?}");
-            found.insert(text(row.key).unwrap(), text(row.value).unwrap());
+            found.insert(text(&row.key), text(&row.value));
         }
         if page.next_page_token.is_empty() {
             return Some(found);
@@ -77,18 +55,13 @@ async fn contents(world: &TestCluster, node: usize) -> Option<Contents> {
 }
 
 async fn await_contents(world: &TestCluster, expected: &Contents) {
-    let until = Instant::now() + TIMEOUT;
+    let until = deadline();
     for node in 0..world.nodes.len() {
-        while contents(world, node).await.as_ref() != Some(expected) {
-            if Instant::now() > until {
-                assert_eq!(
-                    contents(world, node).await.as_ref(),
-                    Some(expected),
-                    "wrong records"
-                );
-            }
-            sleep(Duration::from_millis(100)).await;
-        }
+        let compare = async || match contents(world, node).await {
+            Some(found) if found == *expected => Ok(()),
+            found => Err(format!("wrong records: {found:?}, not {expected:?}")),
+        };
+        retry(until, 100, compare).await.unwrap();
     }
 }
 
@@ -104,11 +77,8 @@ fn quorum_requests_continue_during_splits() {
                 let value = (turn % 5 != 0).then(|| turn.to_string());
                 // A sloppy quorum may count a stand-in for a primary that does not serve the range yet.
                 write(world, node, &key, value.as_deref(), "eventual,strict").await;
-                let read = v1::GetRequest {
-                    consistency: level("eventual"),
-                    ..get(KEYSPACE, &key)
-                };
-                let found = world.get(node, read).await.entry.map(|entry| entry.value);
+                let read = get(KEYSPACE, &key).at("eventual");
+                let found = world.call(node, read).await.entry.map(|entry| entry.value);
                 assert_eq!(found, value.clone().map(Bytes::from), "{key}");
                 written.remove(&key);
                 written.extend(value.map(|value| (key, value)));
@@ -180,32 +150,19 @@ fn detects_successors_losing_records() {
 fn read_after_a_hinted_write(mode: &str) {
     with_cluster(506, async |world| {
         create(&world, mode, Splitting::ByHand).await;
-        let primaries = world.replicas(KEYSPACE, "a").0;
-        let stand_in = (0..world.nodes.len()).find(|node| !primaries.contains(node));
-        let stand_in = stand_in.unwrap();
+        let stand_in = world.stand_in(KEYSPACE, "a");
         assert_ne!(stand_in, 1, "this node requests the split");
         world.isolate(stand_in);
         sleep(Duration::from_secs(5)).await;
-        let new_session = Bytes::from_static(&[0]);
-        let token = put_eventual(&world, stand_in, ("a", "hinted"), &new_session).await;
+        let token = put_eventual(&world, stand_in, ("a", "hinted"), &NEW_SESSION).await;
         split(&world, KEYSPACE, "m").await;
         world.network.heal();
         await_settled(&world).await;
-        let consistency = level("session").map(|base| v1::Consistency {
-            session_token: token,
-            ..base
-        });
         for (key, is_found) in [("a", true), ("z", false)] {
-            let request = v1::GetRequest {
-                consistency: consistency.clone(),
-                ..get(KEYSPACE, key)
-            };
-            let until = Instant::now() + TIMEOUT;
-            while let Err(error) = world.request(1, Request::Get(request.clone())).await {
-                assert!(Instant::now() < until, "{key}: {error}");
-                sleep(Duration::from_millis(100)).await;
-            }
-            assert_eq!(world.get(1, request).await.found, is_found);
+            let request = get(KEYSPACE, key).at("session").in_session(&token);
+            let read = async || world.request(1, request.clone()).await;
+            retry(deadline(), 100, read).await.expect(key);
+            assert_eq!(world.call(1, request).await.found, is_found);
         }
     });
 }
@@ -258,7 +215,7 @@ fn a_watch_reports_each_write_once_across_splits() {
         let (mut written, (), _) = tokio::join!(writes, splits, reads);
         written.sort();
         for mut watcher in watchers.into_iter().chain([stalled]) {
-            let until = Instant::now() + TIMEOUT;
+            let until = deadline();
             while watcher.events.len() < written.len() && Instant::now() < until {
                 watcher.receive().await;
             }

@@ -3,28 +3,32 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::v1::{self, pipeline_request::Request};
-use quorate_types::NodeId;
+use quorate_proto::v1;
+use quorate_simulate::node_id;
 
-use crate::cluster::world::{NODES, TestCluster, eventually, get, put, with_cluster};
+use crate::cluster::world::{NODES, TestCluster, eventually, with_cluster};
+use crate::requests::{Call, get, put};
 
 /// Minimum percentage of correct predictions.
 const CORRECT_MIN_PERCENT: usize = 99;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A node's prediction for each level.
+pub fn explain(
+    world: &TestCluster,
+    node: usize,
+    keyspace: &str,
+    key: Option<Bytes>,
+) -> Vec<v1::LevelOutlook> {
+    let keyspace = keyspace.to_owned();
+    let request = v1::ExplainRequest { keyspace, key };
+    let explained = world.gateways[node].admin().explain(&request);
+    explained.unwrap().levels
+}
+
 /// Sends one request per level that `explain` lists. Returns their count and the wrong predictions.
 pub async fn try_all(world: &TestCluster, node: usize, turn: usize) -> (usize, Vec<String>) {
-    let request = v1::ExplainRequest {
-        keyspace: "default".to_owned(),
-        key: Some(Bytes::from_static(b"known")),
-    };
-    let explain = || {
-        world.gateways[node]
-            .admin()
-            .explain(&request)
-            .unwrap()
-            .levels
-    };
+    let explain = || explain(world, node, "default", Some("known".into()));
     let count = explain().len();
     let mut wrong = Vec::new();
     for level in 0..count {
@@ -39,15 +43,11 @@ pub async fn try_all(world: &TestCluster, node: usize, turn: usize) -> (usize, V
             session_token: Bytes::from(vec![0; usize::from(is_session)]),
             ..v1::Consistency::default()
         });
-        let request = match (
-            prediction.operation.as_str(),
-            put("default", "known", "value"),
-        ) {
-            ("put", Request::Put(put)) => Request::Put(v1::PutRequest { consistency, ..put }),
-            _ => Request::Get(v1::GetRequest {
-                consistency,
-                ..get("default", "known")
-            }),
+        let (mut write, mut read) = (put("default", "known", "value"), get("default", "known"));
+        (write.consistency, read.consistency) = (consistency.clone(), consistency);
+        let request = match prediction.operation.as_str() {
+            "put" => write.untyped(),
+            _ => read.untyped(),
         };
         let result = world
             .request_with_timeout(node, REQUEST_TIMEOUT, request)
@@ -65,15 +65,14 @@ pub async fn try_all(world: &TestCluster, node: usize, turn: usize) -> (usize, V
 /// Waits until failure detectors match the link state and ranges have leaders again.
 async fn settle(world: &TestCluster, is_cut: impl Fn(usize, usize) -> bool) {
     eventually("reachability matches the link state", || {
-        let all = 0..NODES as usize;
+        let all = 0..NODES;
         let pairs = all
             .clone()
             .flat_map(|one| all.clone().map(move |other| (one, other)));
         pairs
             .filter(|(one, other)| one != other)
             .all(|(one, other)| {
-                let id = NodeId(other as u64 + 1);
-                world.nodes[one].peer_reachable(id) != is_cut(one, other)
+                world.nodes[one].peer_reachable(node_id(other)) != is_cut(one, other)
             })
     })
     .await;
@@ -85,24 +84,19 @@ fn explain_predicts_which_levels_are_served() {
     with_cluster(77, |world| async move {
         world.put(0, "default", "known", "value").await;
         let (mut trials, mut wrong) = (0, Vec::new());
-        let nodes = NODES as usize;
-        for turn in 0..2 * nodes {
+        for turn in 0..2 * NODES {
             // Isolate one node, or split the cluster into two pairs.
             let side = |node: usize| {
-                if turn < nodes {
+                if turn < NODES {
                     node == turn
                 } else {
-                    (node + turn) % nodes < 2
+                    (node + turn) % NODES < 2
                 }
             };
-            for one in 0..nodes {
-                for other in (0..nodes).filter(|other| side(one) != side(*other)) {
-                    let (from, to) = (NodeId(one as u64 + 1), NodeId(other as u64 + 1));
-                    world.network.block(from, to);
-                }
-            }
+            let (left, right): (Vec<_>, Vec<_>) = world.all().partition(|node| side(*node));
+            world.partition(&left, &right);
             settle(&world, |one, other| side(one) != side(other)).await;
-            for node in 0..nodes {
+            for node in 0..NODES {
                 let (tried, mispredictions) = try_all(&world, node, turn).await;
                 trials += tried;
                 wrong.extend(mispredictions);

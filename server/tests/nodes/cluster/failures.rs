@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use quorate_gateway::Limits;
+use quorate_proto::v1;
 use quorate_proto::v1::outcome_response::State;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::{Effect, Reason};
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::cluster::world::{TIMEOUT, TestCluster, get, level, put, run_simulated, with_cluster};
+use crate::cluster::world::{TestCluster, deadline, run_simulated, with_cluster};
+use crate::requests::{Leveled, ONE, get, put};
+use crate::tasks::retry;
 
 #[test]
 fn writes_continue_when_the_leader_is_isolated() {
@@ -94,10 +96,10 @@ fn writes_without_a_majority_report_their_effect_accurately() {
         }
         if let Some(handle) = handle {
             // Once the range has reported the outcome, the value no longer changes.
-            let request = Request::Outcome(v1::OutcomeRequest { handle });
-            let value = match world.request(0, request).await.unwrap() {
-                Response::Outcome(outcome) if outcome.state() == State::Applied => "lost",
-                Response::Outcome(outcome) if outcome.state() == State::NotApplied => "kept",
+            let request = v1::OutcomeRequest { handle };
+            let value = match world.call(0, request).await.state() {
+                State::Applied => "lost",
+                State::NotApplied => "kept",
                 other => panic!("{other:?}"),
             };
             assert_eq!(world.value(0, "default", "k").await.unwrap(), value);
@@ -153,17 +155,9 @@ fn a_node_rejects_clients_while_its_clock_is_skewed() {
         world.put(0, "default", "k", "v").await;
         world.clocks[2].set_offset(20_000_000);
         let try_put = async || world.request(2, put("default", "k", "w")).await;
-        let deadline = Instant::now() + TIMEOUT;
-        let error = loop {
-            match try_put().await {
-                Err(error) => break error,
-                Ok(_) => assert!(
-                    Instant::now() < deadline,
-                    "the clock offset was never detected"
-                ),
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        };
+        let refusal = async || try_put().await.err().ok_or(());
+        let error = retry(deadline(), 100, refusal).await;
+        let error = error.expect("the clock offset was never detected");
         assert_eq!(
             (error.reason(), error.effect()),
             (Some(Reason::ClockOffset), Effect::None)
@@ -171,11 +165,8 @@ fn a_node_rejects_clients_while_its_clock_is_skewed() {
         // The other nodes are unaffected.
         world.put(0, "default", "k", "x").await;
         world.clocks[2].set_offset(0);
-        let deadline = Instant::now() + TIMEOUT;
-        while try_put().await.is_err() {
-            assert!(Instant::now() < deadline, "the node never served again");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        let served = retry(deadline(), 100, try_put).await;
+        served.expect("the node never served again");
     });
 }
 
@@ -208,13 +199,8 @@ fn an_eventual_read_does_not_wait_for_a_just_isolated_coordinator() {
         let mut key = key.filter(|key| !world.replicas("default", key).0.contains(&0));
         let key = key.next().unwrap();
         world.put(0, "default", &key, "value").await;
-        let read = || {
-            Request::Get(v1::GetRequest {
-                consistency: level("eventual:one"),
-                ..get("default", &key)
-            })
-        };
-        world.request(0, read()).await.unwrap();
+        let read = || get("default", &key).at(ONE);
+        world.call(0, read()).await;
         let isolated = world.replicas("default", &key).0[0];
         world.isolate(isolated);
         let reads =

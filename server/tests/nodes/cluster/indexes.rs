@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_gateway::GatewayError;
+use quorate_proto::v1;
 use quorate_proto::v1::index::State;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::Reason;
 use quorate_types::planted::Bug;
 use tokio::time::Instant;
@@ -15,9 +14,8 @@ use tonic::Code;
 use crate::cluster::merges::merge;
 use crate::cluster::splits::{KEYSPACE, split};
 use crate::cluster::transactions::assert_bug_detected;
-use crate::cluster::world::{
-    TIMEOUT, TestCluster, at_level, hashed, level, put, strong, with_cluster,
-};
+use crate::cluster::world::{TestCluster, deadline, with_cluster};
+use crate::requests::{Leveled, delete, hashed, level, put, strong, text};
 
 pub const INDEX: &str = "by-town";
 
@@ -42,15 +40,13 @@ async fn create_index(
         keyspace: keyspace.to_owned(),
         index: Some(index),
     };
-    let pending = world.gateways[2]
-        .admin()
-        .create_index(request, Instant::now() + TIMEOUT);
+    let pending = world.gateways[2].admin().create_index(request, deadline());
     pending.await.map(drop)
 }
 
 /// Creates an index and returns it once it is ready or has failed.
 pub async fn build(world: &TestCluster, keyspace: &str, index: v1::Index) -> v1::Index {
-    let (name, until) = (index.name.clone(), Instant::now() + TIMEOUT);
+    let (name, until) = (index.name.clone(), deadline());
     create_index(world, keyspace, index).await.unwrap();
     loop {
         let keyspace = keyspace.to_owned();
@@ -72,13 +68,11 @@ pub async fn drop_index(world: &TestCluster, keyspace: &str) -> Result<(), Gatew
         keyspace: keyspace.to_owned(),
         name: INDEX.to_owned(),
     };
-    let pending = world.gateways[1]
-        .admin()
-        .drop_index(request, Instant::now() + TIMEOUT);
+    let pending = world.gateways[1].admin().drop_index(request, deadline());
     pending.await.map(drop)
 }
 
-fn text(text: &str) -> Option<v1::Term> {
+fn term(text: &str) -> Option<v1::Term> {
     let term = Some(v1::term::Term::Text(text.to_owned().into()));
     Some(v1::Term { term })
 }
@@ -86,8 +80,8 @@ fn text(text: &str) -> Option<v1::Term> {
 /// A query for the keys of one town, or of all towns if `town` is empty.
 pub fn query(keyspace: &str, town: &str, at: &str) -> v1::QueryRequest {
     let span = v1::TermSpan {
-        from: text(town),
-        to: text(town),
+        from: term(town),
+        to: term(town),
     };
     v1::QueryRequest {
         keyspace: keyspace.to_owned(),
@@ -98,19 +92,7 @@ pub fn query(keyspace: &str, town: &str, at: &str) -> v1::QueryRequest {
     }
 }
 
-async fn page(
-    world: &TestCluster,
-    node: usize,
-    request: v1::QueryRequest,
-) -> Result<v1::QueryResponse, GatewayError> {
-    match world.request(node, Request::Query(request)).await? {
-        Response::Query(page) => Ok(page),
-        other => panic!("{other:?}"),
-    }
-}
-
 fn rows(page: &v1::QueryResponse) -> Vec<(String, String)> {
-    let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
     let rows = page.entries.iter();
     rows.map(|row| (text(&row.value), text(&row.key))).collect()
 }
@@ -122,7 +104,7 @@ pub async fn query_all(
 ) -> Vec<(String, String)> {
     let mut all = Vec::new();
     for number in 0..1000 {
-        let response = page(world, number % 4, request.clone()).await.unwrap();
+        let response = world.call(number % 4, request.clone()).await;
         all.extend(rows(&response));
         if response.next_page_token.is_empty() {
             return all;
@@ -155,15 +137,8 @@ async fn mutate_keys(
         let value = match step * step % 11 {
             0 => "no JSON".to_owned(),
             1 => {
-                let delete = v1::DeleteRequest {
-                    keyspace: keyspace.to_owned(),
-                    key: key.clone().into(),
-                    ..v1::DeleteRequest::default()
-                };
-                world
-                    .request(step % 4, Request::Delete(delete))
-                    .await
-                    .unwrap();
+                let delete = delete(keyspace, &key);
+                world.call(step % 4, delete).await;
                 model.remove(&key);
                 continue;
             }
@@ -199,7 +174,7 @@ fn at_each_level(seed: u64) {
                     "{at}"
                 );
             }
-            let response = page(&world, 0, query("people", "t4", at)).await.unwrap();
+            let response = world.call(0, query("people", "t4", at)).await;
             let delivered = response.receipt.unwrap().level.unwrap().level;
             assert_eq!(delivered, level(at).unwrap().rungs[0].level);
         }
@@ -231,7 +206,7 @@ fn query_pages_share_a_snapshot_across_writes_splits_and_merges() {
         };
         let mut snapshot = 0;
         for turn in 1.. {
-            let response = page(&world, turn % 4, request.clone()).await.unwrap();
+            let response = world.call(turn % 4, request.clone()).await;
             returned.extend(rows(&response));
             assert!(turn == 1 || response.at_revision == snapshot);
             snapshot = response.at_revision;
@@ -267,8 +242,8 @@ fn check_sibling_entries(mode: &str) {
         world.create("people", options).await;
         build(&world, "people", by_town()).await;
         let put_at = async |node: usize, town: &str, at: &str| {
-            let request = at_level(put("people", "ada", &in_town(town)), at);
-            world.request(node, request).await.unwrap();
+            let request = put("people", "ada", &in_town(town)).at(at);
+            world.call(node, request).await;
         };
         let towns = async |at: &str| {
             let rows = query_all(&world, query("people", "", at)).await;
@@ -287,7 +262,7 @@ fn check_sibling_entries(mode: &str) {
             (isolated, "eventual:one", "left"),
             (other, "eventual", "right"),
         ] {
-            let response = page(&world, node, query("people", "", at)).await.unwrap();
+            let response = world.call(node, query("people", "", at)).await;
             assert_eq!(rows(&response), [(in_town(town), "ada".to_owned())]);
         }
         world.network.heal();
@@ -319,7 +294,7 @@ fn a_key_is_found_by_each_live_value_and_by_no_dead_one() {
 fn invalid_indexes_and_queries_are_rejected() {
     with_cluster(84, |world| async move {
         world.create("people", hashed(2)).await;
-        let run_query = || page(&world, 0, query("people", "", "linearizable"));
+        let run_query = || world.request(0, query("people", "", "linearizable"));
         let refused = run_query().await.unwrap_err();
         assert_eq!(refused.reason(), Some(Reason::IndexNotFound));
         let on = |on: &str| v1::Index {
@@ -350,10 +325,7 @@ fn invalid_indexes_and_queries_are_rejected() {
             ..query("people", "", "linearizable")
         };
         let next = v1::QueryRequest {
-            page_token: page(&world, 0, first.clone())
-                .await
-                .unwrap()
-                .next_page_token,
+            page_token: world.call(0, first.clone()).await.next_page_token,
             ..first
         };
         drop_index(&world, "people").await.unwrap();
@@ -361,7 +333,7 @@ fn invalid_indexes_and_queries_are_rejected() {
         assert_eq!(refused.reason(), Some(Reason::IndexNotFound));
         // A page token is invalid for a new index with the same name.
         assert_ne!(build(&world, "people", on("key")).await.id, id);
-        let refused = page(&world, 0, next).await.unwrap_err();
+        let refused = world.request(0, next).await.unwrap_err();
         assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
     });
 }

@@ -1,47 +1,16 @@
 //! Single-key reads and writes, batches, transactions and request IDs, through every node.
 
 use bytes::Bytes;
-use quorate_proto::v1::{
-    self, expect::State, operation, outcome_response, pipeline_request::Request,
-    pipeline_response::Response,
-};
+use quorate_proto::v1::{self, expect::State, outcome_response, pipeline_request::Request};
 use quorate_types::{Effect, Reason};
 use tonic::Code;
 
-use crate::cluster::world::{NODES, TIMEOUT, TestCluster, get, hashed, put, with_cluster};
-
-fn all_nodes() -> std::ops::Range<usize> {
-    0..usize::try_from(NODES).unwrap()
-}
-
-pub fn expect(state: State) -> Option<v1::Expect> {
-    Some(v1::Expect { state: Some(state) })
-}
-
-pub fn op_put(key: &str, value: &str) -> v1::Operation {
-    let put = operation::Put {
-        key: key.to_owned().into(),
-        value: value.to_owned().into(),
-        ..operation::Put::default()
-    };
-    v1::Operation {
-        operation: Some(operation::Operation::Put(put)),
-    }
-}
-
-pub fn op_get(key: &'static str) -> v1::Operation {
-    let get = operation::Get { key: key.into() };
-    v1::Operation {
-        operation: Some(operation::Operation::Get(get)),
-    }
-}
-
-pub fn op_delete(key: &'static str) -> v1::Operation {
-    let delete = operation::Delete { key: key.into() };
-    v1::Operation {
-        operation: Some(operation::Operation::Delete(delete)),
-    }
-}
+use crate::cluster::world::{TestCluster, deadline, with_cluster};
+use crate::requests::{
+    Call, Retryable, alter_keyspace, batch, compare_and_set, delete, expect, get, hashed, in_mode,
+    new_keyspace, op_delete, op_get, op_put, put,
+};
+use crate::tasks::holds_by;
 
 async fn cas(
     world: &TestCluster,
@@ -49,27 +18,15 @@ async fn cas(
     state: State,
     value: &'static str,
 ) -> v1::CompareAndSetResponse {
-    let request = v1::CompareAndSetRequest {
-        keyspace: "default".to_owned(),
-        key: "k".into(),
-        expect: expect(state),
-        value: value.into(),
-        ..Default::default()
-    };
-    match world
-        .request(node, Request::CompareAndSet(request))
+    world
+        .call(node, compare_and_set("default", "k", state, value))
         .await
-        .unwrap()
-    {
-        Response::CompareAndSet(cas) => cas,
-        other => panic!("{other:?}"),
-    }
 }
 
 #[test]
 fn any_node_serves_any_request() {
     with_cluster(1, |world| async move {
-        for node in all_nodes() {
+        for node in world.all() {
             let value = format!("from {node}");
             let written = world.put(node, "default", "k", &value).await;
             let receipt = written.receipt.unwrap();
@@ -78,23 +35,16 @@ fn any_node_serves_any_request() {
             // The receipt lists a majority of the three replicas.
             assert!(receipt.replicas.len() >= 2, "{receipt:?}");
             assert!(receipt.range > 1);
-            for reader in all_nodes() {
-                let response = world.get(reader, get("default", "k")).await;
+            for reader in world.all() {
+                let response = world.call(reader, get("default", "k")).await;
                 let entry = response.entry.unwrap();
                 assert_eq!(entry.value, value);
                 assert_eq!(entry.revision, written.revision);
                 assert_eq!(response.receipt.unwrap().staleness_ms, Some(0));
             }
         }
-        let delete = v1::DeleteRequest {
-            keyspace: "default".to_owned(),
-            key: "k".into(),
-            ..Default::default()
-        };
-        let Response::Delete(deleted) = world.request(3, Request::Delete(delete)).await.unwrap()
-        else {
-            panic!("unexpected response");
-        };
+        let delete = delete("default", "k");
+        let deleted = world.call(3, delete).await;
         assert_eq!(deleted.deleted, 1);
         assert_eq!(world.value(0, "default", "k").await, None);
     });
@@ -124,15 +74,9 @@ fn compare_and_set_and_conditional_delete() {
                 .succeeded
         );
 
-        let delete = |if_revision| {
-            let keyspace = "default".to_owned();
-            let key = "k".into();
-            Request::Delete(v1::DeleteRequest {
-                keyspace,
-                key,
-                if_revision,
-                ..Default::default()
-            })
+        let delete = |if_revision| v1::DeleteRequest {
+            if_revision,
+            ..delete("default", "k")
         };
         let error = world
             .request(1, delete(created.revision))
@@ -144,7 +88,7 @@ fn compare_and_set_and_conditional_delete() {
             (Code::FailedPrecondition, Effect::None)
         );
         let now = world
-            .get(0, get("default", "k"))
+            .call(0, get("default", "k"))
             .await
             .entry
             .unwrap()
@@ -158,22 +102,18 @@ fn compare_and_set_and_conditional_delete() {
 fn single_range_transactions_are_atomic() {
     with_cluster(3, |world| async move {
         world.put(0, "default", "a", "1").await;
-        let txn = |compared: &'static str| {
-            Request::Txn(v1::TxnRequest {
-                keyspace: "default".to_owned(),
-                compare: vec![v1::Compare {
-                    key: "a".into(),
-                    expect: expect(State::Value(compared.into())),
-                }],
-                then: vec![op_put("b", "2"), op_get("b"), op_delete("a")],
-                otherwise: vec![op_get("a")],
-                ..Default::default()
-            })
+        let txn = |compared: &'static str| v1::TxnRequest {
+            keyspace: "default".to_owned(),
+            compare: vec![v1::Compare {
+                key: "a".into(),
+                expect: expect(State::Value(compared.into())),
+            }],
+            then: vec![op_put("b", "2"), op_get("b"), op_delete("a")],
+            otherwise: vec![op_get("a")],
+            ..Default::default()
         };
         for (node, compared, succeeded) in [(1, "9", false), (2, "1", true)] {
-            let Response::Txn(done) = world.request(node, txn(compared)).await.unwrap() else {
-                panic!("unexpected response");
-            };
+            let done = world.call(node, txn(compared)).await;
             assert_eq!(done.succeeded, succeeded);
             let seen = done
                 .results
@@ -195,31 +135,20 @@ fn single_range_transactions_are_atomic() {
 fn a_batch_reaches_all_its_ranges_and_answers_in_order() {
     with_cluster(4, |world| async move {
         world.create("spread", hashed(8)).await;
-        let batch = |operations| {
-            let keyspace = "spread".to_owned();
-            Request::Batch(v1::BatchRequest {
-                keyspace,
-                operations,
-                ..Default::default()
-            })
-        };
+        let batch = |operations| batch("spread", operations);
         let keys = ["a", "b", "c", "d", "e", "f", "g", "h"];
         let puts = keys.iter().map(|key| op_put(key, key)).collect();
-        let Response::Batch(written) = world.request(1, batch(puts)).await.unwrap() else {
-            panic!("unexpected response");
-        };
+        let written = world.call(1, batch(puts)).await;
         assert!(
             written
                 .results
                 .iter()
                 .all(|result| result.error.is_none() && result.revision > 0)
         );
-        for node in all_nodes() {
+        for node in world.all() {
             let mut gets: Vec<_> = keys.iter().map(|key| op_get(key)).collect();
             gets.push(op_get("nothing"));
-            let Response::Batch(read) = world.request(node, batch(gets)).await.unwrap() else {
-                panic!("unexpected response");
-            };
+            let read = world.call(node, batch(gets)).await;
             for (key, result) in keys.iter().zip(&read.results) {
                 assert_eq!(result.entry.as_ref().unwrap().value, key.as_bytes());
             }
@@ -232,9 +161,7 @@ fn a_batch_reaches_all_its_ranges_and_answers_in_order() {
             op_put("b", "new"),
             op_get("b"),
         ];
-        let Response::Batch(mixed) = world.request(2, batch(mixed)).await.unwrap() else {
-            panic!("unexpected response");
-        };
+        let mixed = world.call(2, batch(mixed)).await;
         let found: Vec<bool> = mixed.results.iter().map(|result| result.found).collect();
         assert_eq!(found, [true, false, false, false, true]);
         assert_eq!(mixed.results[4].entry.as_ref().unwrap().value, "new");
@@ -244,26 +171,11 @@ fn a_batch_reaches_all_its_ranges_and_answers_in_order() {
 #[test]
 fn a_write_with_a_request_id_is_applied_once_and_has_an_outcome() {
     with_cluster(5, |world| async move {
-        let put_with_id = |sequence, value: &'static str| {
-            let first_tried = world.nodes[0].now().0;
-            let request_id = Some(v1::RequestId {
-                client: 77,
-                sequence,
-                first_tried,
-                retry_age_us: None,
-            });
-            let Request::Put(put) = put("default", "k", value) else {
-                unreachable!()
-            };
-            Request::Put(v1::PutRequest { request_id, ..put })
-        };
-        let Response::Put(first) = world.request(0, put_with_id(1, "first")).await.unwrap() else {
-            panic!("unexpected response");
-        };
+        let put_with_id =
+            |sequence, value| put("default", "k", value).with_id(world.request_id(77, sequence));
+        let first = world.call(0, put_with_id(1, "first")).await;
         world.put(1, "default", "k", "second").await;
-        let Response::Put(again) = world.request(2, put_with_id(1, "first")).await.unwrap() else {
-            panic!("unexpected response");
-        };
+        let again = world.call(2, put_with_id(1, "first")).await;
         assert!(again.receipt.as_ref().unwrap().replayed);
         assert_eq!(again.revision, first.revision);
         assert_eq!(
@@ -274,13 +186,12 @@ fn a_write_with_a_request_id_is_applied_once_and_has_an_outcome() {
         let range = first.receipt.unwrap().range;
         let outcome = |sequence: u64| {
             let handle = format!("r{range}-{:016x}-{sequence}", 77);
-            Request::Outcome(v1::OutcomeRequest { handle })
+            v1::OutcomeRequest { handle }
         };
-        let state_of =
-            async |node, sequence| match world.request(node, outcome(sequence)).await.unwrap() {
-                Response::Outcome(outcome) => (outcome.state(), outcome.revision),
-                other => panic!("{other:?}"),
-            };
+        let state_of = async |node, sequence| {
+            let outcome = world.call(node, outcome(sequence)).await;
+            (outcome.state(), outcome.revision)
+        };
         let applied = outcome_response::State::Applied;
         assert_eq!(state_of(3, 1).await, (applied, first.revision));
         let not_applied = outcome_response::State::NotApplied;
@@ -302,22 +213,14 @@ fn a_write_with_a_request_id_is_applied_once_and_has_an_outcome() {
 #[test]
 fn keys_with_a_ttl_expire_through_the_log() {
     with_cluster(8, |world| async move {
-        let Request::Put(short) = put("default", "k", "short") else {
-            unreachable!()
-        };
-        let short = v1::PutRequest {
-            ttl_ms: 2_000,
-            ..short
-        };
-        world.request(0, Request::Put(short)).await.unwrap();
-        let entry = world.get(1, get("default", "k")).await.entry.unwrap();
+        let mut short = put("default", "k", "short");
+        short.ttl_ms = 2_000;
+        world.call(0, short).await;
+        let entry = world.call(1, get("default", "k")).await.entry.unwrap();
         assert!(entry.expires_at >= entry.revision + 2_000_000);
-        let deadline = tokio::time::Instant::now() + TIMEOUT;
-        while world.value(3, "default", "k").await.is_some() {
-            assert!(tokio::time::Instant::now() < deadline, "it never expired");
-            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-        }
-        for node in all_nodes() {
+        let is_gone = async || world.value(3, "default", "k").await.is_none();
+        assert!(holds_by(deadline(), 100, is_gone).await, "it never expired");
+        for node in world.all() {
             assert_eq!(world.value(node, "default", "k").await, None);
         }
     });
@@ -334,52 +237,47 @@ fn invalid_requests_are_rejected_without_effect() {
                 assert!(error.to_string().contains(word), "`{error}` lacks `{word}`");
             }
         };
-        check(put("default", "", "v"), Reason::KeyEmpty, "key").await;
-        check(
-            put("default", &"k".repeat(5000), "v"),
-            Reason::KeyTooLong,
-            "4096",
-        )
-        .await;
-        check(
-            put("default", "k", &"v".repeat(1_048_577)),
-            Reason::ValueTooLong,
-            "1048576",
-        )
-        .await;
-        check(
-            put("nowhere", "k", "v"),
-            Reason::KeyspaceNotFound,
-            "nowhere",
-        )
-        .await;
-        check(put("No Name", "k", "v"), Reason::FieldInvalid, "keyspace").await;
+        for (request, reason, word) in [
+            (put("default", "", "v"), Reason::KeyEmpty, "key"),
+            (
+                put("default", &"k".repeat(5000), "v"),
+                Reason::KeyTooLong,
+                "4096",
+            ),
+            (
+                put("default", "k", &"v".repeat(1_048_577)),
+                Reason::ValueTooLong,
+                "1048576",
+            ),
+            (
+                put("nowhere", "k", "v"),
+                Reason::KeyspaceNotFound,
+                "nowhere",
+            ),
+            (put("No Name", "k", "v"), Reason::FieldInvalid, "keyspace"),
+        ] {
+            check(request.untyped(), reason, word).await;
+        }
         let handle = "what".to_owned();
-        let outcome = Request::Outcome(v1::OutcomeRequest { handle });
-        check(outcome, Reason::FieldInvalid, "handle").await;
+        let outcome = v1::OutcomeRequest { handle };
+        check(outcome.untyped(), Reason::FieldInvalid, "handle").await;
         // Keys and values are bytes, kept exactly.
         let bytes = Bytes::from_static(&[0xff, 0, 0xfe]);
-        let Request::Put(exact) = put("default", "x", "") else {
-            unreachable!()
-        };
-        let exact = v1::PutRequest {
-            key: bytes.clone(),
-            value: bytes.clone(),
-            ..exact
-        };
-        world.request(1, Request::Put(exact)).await.unwrap();
+        let mut exact = put("default", "", "");
+        (exact.key, exact.value) = (bytes.clone(), bytes.clone());
+        world.call(1, exact).await;
         let read = v1::GetRequest {
             key: bytes.clone(),
             ..get("default", "")
         };
-        assert_eq!(world.get(2, read).await.entry.unwrap().value, bytes);
+        assert_eq!(world.call(2, read).await.entry.unwrap().value, bytes);
     });
 }
 
 #[test]
 fn keyspaces_are_created_altered_and_dropped() {
     with_cluster(7, |world| async move {
-        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        let (admin, deadline) = (|node: usize| world.gateways[node].admin(), deadline());
         let created = world.create("spread", hashed(4)).await;
         assert_eq!(created.ranges.len(), 4);
         let again = v1::CreateKeyspaceRequest {
@@ -387,35 +285,15 @@ fn keyspaces_are_created_altered_and_dropped() {
             options: None,
             ..v1::CreateKeyspaceRequest::default()
         };
-        let error = world.gateways[1]
-            .admin()
-            .create_keyspace(again, deadline)
-            .await
-            .unwrap_err();
+        let error = admin(1).create_keyspace(again, deadline).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::KeyspaceExists));
-        let bad = v1::CreateKeyspaceRequest {
-            name: "bad".to_owned(),
-            options: Some(hashed(0)),
-            ..v1::CreateKeyspaceRequest::default()
-        };
-        let error = world.gateways[1]
-            .admin()
-            .create_keyspace(bad, deadline)
-            .await
-            .unwrap_err();
+        let bad = new_keyspace("bad", hashed(0));
+        let error = admin(1).create_keyspace(bad, deadline).await.unwrap_err();
         assert!(error.to_string().contains("partitioning"), "{error}");
 
-        let alter = |options| v1::AlterKeyspaceRequest {
-            name: "spread".to_owned(),
-            options: Some(options),
-            ..v1::AlterKeyspaceRequest::default()
-        };
-        let mode = v1::KeyspaceOptions {
-            mode: "strong".to_owned(),
-            ..Default::default()
-        };
-        let error = world.gateways[2]
-            .admin()
+        let alter = |options| alter_keyspace("spread", options);
+        let mode = in_mode("strong");
+        let error = admin(2)
             .alter_keyspace(alter(mode), deadline)
             .await
             .unwrap_err();
@@ -424,8 +302,7 @@ fn keyspaces_are_created_altered_and_dropped() {
             value_max_bytes: Some(4),
             ..Default::default()
         };
-        world.gateways[2]
-            .admin()
+        admin(2)
             .alter_keyspace(alter(limit), deadline)
             .await
             .unwrap();
@@ -439,14 +316,12 @@ fn keyspaces_are_created_altered_and_dropped() {
             name: name.to_owned(),
         };
         assert!(
-            world.gateways[0]
-                .admin()
+            admin(0)
                 .drop_keyspace(drop("default"), deadline)
                 .await
                 .is_err()
         );
-        world.gateways[0]
-            .admin()
+        admin(0)
             .drop_keyspace(drop("spread"), deadline)
             .await
             .unwrap();

@@ -1,37 +1,22 @@
 //! A user cannot attach keys to another user's lease, or prevent its revocation, through either API.
 
-use quorate_cluster::version::LEASE_OWNERS_VERSION;
 use quorate_proto::v1;
-use quorate_proto::v1::change_access_request::{Change, RoleGrant};
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::lease_client::LeaseClient;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use crate::cluster::access::{AuthCluster, with_token};
+use crate::cluster::access::{AuthCluster, role_grant, with_token};
 use crate::cluster::cross_site::fetch;
-use crate::cluster::world::eventually;
+use crate::requests::{batch, lease_grant, lease_revoke, op_put_leased};
 
 /// Returns the tokens of two users of the prefix `a/` and one of the prefix `b/`.
 async fn add_users(guarded: &AuthCluster) -> [String; 3] {
-    let has_owners =
-        |node: usize| guarded.world.nodes[node].catalog().cluster_version() >= LEASE_OWNERS_VERSION;
-    eventually("leases have owners", || {
-        (0..guarded.world.nodes.len()).all(has_owners)
-    })
-    .await;
+    guarded.world.await_current_version().await;
     for role in ["a", "b"] {
-        guarded.change(Change::AddRole(role.to_owned())).await;
-        let grant = Some(v1::Grant {
-            keyspace: "*".to_owned(),
-            prefix: format!("{role}/").into(),
-            permissions: vec![v1::Permission::Read.into(), v1::Permission::Write.into()],
-            end: None,
-        });
-        let role = role.to_owned();
-        guarded
-            .change(Change::Grant(RoleGrant { role, grant }))
-            .await;
+        let permissions = [v1::Permission::Read, v1::Permission::Write];
+        let grant = role_grant(role, "*", &format!("{role}/"), &permissions);
+        guarded.role(grant).await;
     }
     [
         guarded.user("owner", &["a"]).await,
@@ -52,36 +37,20 @@ fn keys_of_other_users_cannot_be_attached_to_a_lease() {
 async fn check_native_api(guarded: &AuthCluster, [owner, colleague, other]: &[String; 3]) {
     let channel = guarded.channel().await;
     let (mut kv, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel));
-    let keyspace = || "default".to_owned();
     for (id, token) in [(7, owner), (8, &guarded.root)] {
-        let grant = v1::LeaseGrantRequest {
-            keyspace: keyspace(),
-            id,
-            ttl_ms: 600_000,
-            request_id: None,
-        };
+        let grant = lease_grant("default", id, 600_000);
         leases.grant(with_token(token, grant)).await.unwrap();
     }
     assert_eq!(guarded.put(other, "b/1", 7).await, Code::PermissionDenied);
-    let put = v1::Operation {
-        operation: Some(v1::operation::Operation::Put(v1::operation::Put {
-            key: "b/1".into(),
-            lease: 7,
-            ..Default::default()
-        })),
-    };
-    let batch = v1::BatchRequest {
-        keyspace: keyspace(),
-        operations: vec![put.clone()],
-        ..Default::default()
-    };
+    let put = op_put_leased("b/1", "", 7);
+    let batch = batch("default", vec![put.clone()]);
     let txn = v1::TxnRequest {
-        keyspace: keyspace(),
+        keyspace: "default".to_owned(),
         otherwise: vec![put],
         ..Default::default()
     };
     let set = v1::CompareAndSetRequest {
-        keyspace: keyspace(),
+        keyspace: "default".to_owned(),
         key: "b/1".into(),
         lease: 7,
         ..Default::default()
@@ -111,16 +80,7 @@ async fn check_native_api(guarded: &AuthCluster, [owner, colleague, other]: &[St
             "{key}, lease {lease}"
         );
     }
-    let revoke = |token: &str| {
-        with_token(
-            token,
-            v1::LeaseRevokeRequest {
-                keyspace: keyspace(),
-                id: 7,
-                request_id: None,
-            },
-        )
-    };
+    let revoke = |token: &str| with_token(token, lease_revoke("default", 7));
     let refused = leases.revoke(revoke(colleague)).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
     leases.revoke(revoke(owner)).await.unwrap();

@@ -4,11 +4,16 @@
 use std::time::Duration;
 
 use quorate_gateway::GatewayError;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1;
 use quorate_types::{Effect, Reason};
 use tokio::time::Instant;
 
-use crate::cluster::world::{TIMEOUT, TestCluster, hashed, put, with_cluster};
+use crate::cluster::world::{TIMEOUT, TestCluster, with_cluster};
+use crate::requests::{
+    Call, batch, compare_and_set, hashed, in_mode, lease_grant, lease_revoke, op_put_leased, put,
+    strong, txn,
+};
+use crate::tasks::holds_by;
 
 /// An ordered keyspace of mode strong.
 const STRONG: &str = "strong";
@@ -21,12 +26,8 @@ where
     Test: Future<Output = ()>,
 {
     with_cluster(seed, |world| async move {
-        let strong = |partitioned: v1::KeyspaceOptions| v1::KeyspaceOptions {
-            mode: "strong".to_owned(),
-            ..partitioned
-        };
-        world.create(STRONG, strong(Default::default())).await;
-        world.create("wide", strong(hashed(8))).await;
+        world.create(STRONG, in_mode("strong")).await;
+        world.create("wide", strong("hash(8)")).await;
         test(world).await;
     });
 }
@@ -37,27 +38,16 @@ async fn grant(
     id: u64,
     ttl_ms: u64,
 ) -> Result<v1::LeaseGrantResponse, GatewayError> {
-    let request = v1::LeaseGrantRequest {
-        keyspace: keyspace.to_owned(),
-        id,
-        ttl_ms,
-        request_id: None,
-    };
-    match world.request(0, Request::LeaseGrant(request)).await? {
-        Response::LeaseGrant(granted) => Ok(granted),
-        other => panic!("{other:?}"),
-    }
+    world.request(0, lease_grant(keyspace, id, ttl_ms)).await
 }
 
 async fn keep_alive(world: &TestCluster, node: usize, keyspace: &str, ids: &[u64]) -> Vec<u64> {
-    let request = Request::LeaseKeepAlive(v1::LeaseKeepAliveRequest {
+    let request = v1::LeaseKeepAliveRequest {
         keyspace: keyspace.to_owned(),
         ids: ids.to_vec(),
-    });
-    match world.request(node, request).await.unwrap() {
-        Response::LeaseKeepAlive(kept) => kept.kept.iter().map(|one| one.ttl_ms).collect(),
-        other => panic!("{other:?}"),
-    }
+    };
+    let kept = world.call(node, request).await.kept;
+    kept.iter().map(|one| one.ttl_ms).collect()
 }
 
 async fn show(
@@ -65,28 +55,17 @@ async fn show(
     keyspace: &str,
     id: u64,
 ) -> Result<v1::LeaseShowResponse, GatewayError> {
-    let request = Request::LeaseShow(v1::LeaseShowRequest {
+    let request = v1::LeaseShowRequest {
         keyspace: keyspace.to_owned(),
         id,
         keys: true,
         ..Default::default()
-    });
-    match world.request(1, request).await? {
-        Response::LeaseShow(shown) => Ok(shown),
-        other => panic!("{other:?}"),
-    }
+    };
+    world.request(1, request).await
 }
 
 async fn revoke(world: &TestCluster, keyspace: &str, id: u64) -> Result<u64, GatewayError> {
-    let request = Request::LeaseRevoke(v1::LeaseRevokeRequest {
-        keyspace: keyspace.to_owned(),
-        id,
-        request_id: None,
-    });
-    match world.request(2, request).await? {
-        Response::LeaseRevoke(revoked) => Ok(revoked.deleted),
-        other => panic!("{other:?}"),
-    }
+    Ok(world.request(2, lease_revoke(keyspace, id)).await?.deleted)
 }
 
 async fn put_with_lease(
@@ -96,19 +75,16 @@ async fn put_with_lease(
     key: &str,
     lease: u64,
 ) -> Result<(), GatewayError> {
-    let Request::Put(request) = put(keyspace, key, "v") else {
-        panic!("expected a put");
-    };
-    let request = Request::Put(v1::PutRequest { lease, ..request });
+    let mut request = put(keyspace, key, "v");
+    request.lease = lease;
     world.request(node, request).await.map(drop)
 }
 
 /// Waits until a key is deleted, and returns the time elapsed since `since`.
 async fn await_deleted(world: &TestCluster, keyspace: &str, key: &str, since: Instant) -> Duration {
-    while world.value(0, keyspace, key).await.is_some() {
-        assert!(since.elapsed() < TIMEOUT, "`{key}` was not deleted");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let is_gone = async || world.value(0, keyspace, key).await.is_none();
+    let is_gone = holds_by(since + TIMEOUT, 20, is_gone).await;
+    assert!(is_gone, "`{key}` was not deleted");
     since.elapsed()
 }
 
@@ -175,10 +151,7 @@ fn invalid_lease_requests_are_rejected() {
         }
         let error = grant(&world, STRONG, u64::MAX, 5_000).await.unwrap_err();
         check(error, Reason::FieldInvalid, "not a valid lease ID");
-        let eventual = v1::KeyspaceOptions {
-            mode: "eventual".to_owned(),
-            ..Default::default()
-        };
+        let eventual = in_mode("eventual");
         world.create("beside", eventual).await;
         let error = grant(&world, "beside", 0, 5_000).await.unwrap_err();
         check(error, Reason::FieldInvalid, "mode strong");
@@ -196,43 +169,14 @@ fn invalid_lease_requests_are_rejected() {
             check(error, Reason::LeaseNotFound, "quorate lease grant");
             assert_eq!(world.value(0, keyspace, "k").await, None);
         }
-        let operation = v1::operation::Put {
-            key: "k".into(),
-            lease: 5,
-            ..Default::default()
-        };
-        let other = v1::operation::Put {
-            key: "other".into(),
-            lease: 9,
-            ..Default::default()
-        };
-        let put = |put| v1::Operation {
-            operation: Some(v1::operation::Operation::Put(put)),
-        };
-        let batch = v1::BatchRequest {
-            keyspace: STRONG.to_owned(),
-            operations: vec![put(operation.clone()), put(other)],
-            ..Default::default()
-        };
-        let error = world.request(0, Request::Batch(batch)).await.unwrap_err();
+        let puts = vec![op_put_leased("k", "", 5), op_put_leased("other", "", 9)];
+        let error = world.request(0, batch(STRONG, puts)).await.unwrap_err();
         check(error, Reason::LeaseNotFound, "0000000000000009");
         assert_eq!(world.value(0, STRONG, "k").await, None, "all or none");
-        let txn = |lease| {
-            let put = v1::operation::Put {
-                lease,
-                ..operation.clone()
-            };
-            Request::Txn(v1::TxnRequest {
-                keyspace: STRONG.to_owned(),
-                then: vec![v1::Operation {
-                    operation: Some(v1::operation::Operation::Put(put)),
-                }],
-                ..Default::default()
-            })
-        };
+        let txn = |lease| txn(STRONG, vec![op_put_leased("k", "", lease)]);
         let error = world.request(3, txn(9)).await.unwrap_err();
         check(error, Reason::LeaseNotFound, "0000000000000009");
-        world.request(3, txn(5)).await.unwrap();
+        world.call(3, txn(5)).await;
         assert_eq!(show(&world, STRONG, 5).await.unwrap().keys, ["k"]);
     });
 }
@@ -242,20 +186,8 @@ fn a_batch_attaches_its_keys_in_every_range() {
     with_lease_keyspaces(44, |world| async move {
         let granted = grant(&world, "wide", 0, 60_000).await.unwrap();
         let keys: Vec<String> = (0..24).map(|n| format!("k{n:02}")).collect();
-        let put = |key: &String| v1::operation::Put {
-            key: key.clone().into(),
-            lease: granted.id,
-            ..Default::default()
-        };
-        let operations = keys.iter().map(|key| v1::Operation {
-            operation: Some(v1::operation::Operation::Put(put(key))),
-        });
-        let batch = v1::BatchRequest {
-            keyspace: "wide".to_owned(),
-            operations: operations.collect(),
-            ..Default::default()
-        };
-        world.request(1, Request::Batch(batch)).await.unwrap();
+        let puts = keys.iter().map(|key| op_put_leased(key, "", granted.id));
+        world.call(1, batch("wide", puts.collect())).await;
         assert_eq!(show(&world, "wide", granted.id).await.unwrap().keys, keys);
         revoke(&world, "wide", granted.id).await.unwrap();
         let since = Instant::now();
@@ -322,9 +254,7 @@ fn a_change_of_leaders_shortens_no_lease() {
             tokio::time::sleep(Duration::from_secs(2)).await;
             let leader = world.leader(STRONG, "k").await;
             // Wall clock offsets must not matter.
-            for (at, clock) in world.clocks.iter().enumerate() {
-                clock.set_offset(if at % 2 == 0 { 200_000 } else { -200_000 });
-            }
+            world.skew_clocks([200_000, -200_000, 200_000, -200_000]);
             world.isolate(leader);
             let other = (leader + 1) % 4;
             // A new leader serves this read: the old one has no majority.
@@ -361,31 +291,20 @@ fn the_default_ttl_spares_leased_keys_and_internal_records() {
                     lease,
                 })),
             };
+            let absent = compare_and_set(mode, "cas", v1::expect::State::Absent(true), "");
             let writes = [
-                Request::CompareAndSet(v1::CompareAndSetRequest {
-                    keyspace: mode.to_owned(),
-                    key: "cas".into(),
-                    expect: Some(v1::Expect {
-                        state: Some(v1::expect::State::Absent(true)),
-                    }),
-                    lease,
-                    ..Default::default()
-                }),
-                Request::Batch(v1::BatchRequest {
-                    keyspace: mode.to_owned(),
-                    operations: vec![operation("batch", 0), operation("own-ttl", 1_000)],
-                    ..Default::default()
-                }),
-                Request::Txn(v1::TxnRequest {
-                    keyspace: mode.to_owned(),
-                    then: vec![operation("txn-1", 0), operation("txn-2", 0)],
-                    ..Default::default()
-                }),
-                put(mode, ".quorate/config/head", "v"),
-                put(mode, "plain", "v"),
+                v1::CompareAndSetRequest { lease, ..absent }.untyped(),
+                batch(
+                    mode,
+                    vec![operation("batch", 0), operation("own-ttl", 1_000)],
+                )
+                .untyped(),
+                txn(mode, vec![operation("txn-1", 0), operation("txn-2", 0)]).untyped(),
+                put(mode, ".quorate/config/head", "v").untyped(),
+                put(mode, "plain", "v").untyped(),
             ];
             for write in writes {
-                world.request(0, write).await.unwrap();
+                world.call(0, write).await;
             }
             put_with_lease(&world, 1, mode, "put", lease).await.unwrap();
             tokio::time::sleep(Duration::from_secs(4)).await;

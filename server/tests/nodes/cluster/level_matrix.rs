@@ -1,12 +1,16 @@
 //! A level is never changed silently. Each combination of operation, level and mode is either served as
 //! requested, as its receipt confirms, or rejected with a specific reason and no effect.
 
-use bytes::Bytes;
 use quorate_gateway::GatewayError;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_types::causal::Update;
 use quorate_types::{Effect, Level, Mode, Operation, Reason, served};
 
-use crate::cluster::world::{TestCluster, get, put, with_cluster};
+use crate::cluster::world::{TestCluster, with_cluster};
+use crate::requests::{
+    Call, Leveled, NEW_SESSION, batch, compare_and_set, delete, get, history, op_get, op_put, put,
+    scan, txn, update, with_policy,
+};
 
 const MODES: [(&str, Mode); 3] = [
     ("strong", Mode::Strong),
@@ -26,7 +30,6 @@ const LEVELS: [&str; 11] = [
     "eventual:2,strict",
     "eventual:quorum,memory",
 ];
-const NEW_SESSION: Bytes = Bytes::from_static(&[0]);
 
 /// The request kinds under test. Each maps to an operation in the table of levels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,106 +111,41 @@ impl RequestKind {
         revision: u64,
         consistency: Option<v1::Consistency>,
     ) -> Request {
-        let (name, key) = (keyspace.to_owned(), Bytes::from_static(b"k"));
-        let get_request = get(keyspace, "k");
-        let operation = |operation| v1::Operation {
-            operation: Some(operation),
-        };
-        let a_get = || {
-            operation(v1::operation::Operation::Get(v1::operation::Get {
-                key: key.clone(),
-            }))
-        };
-        let a_put = || {
-            operation(v1::operation::Operation::Put(v1::operation::Put {
-                key: key.clone(),
-                value: Bytes::from_static(b"v"),
-                ..v1::operation::Put::default()
-            }))
-        };
-        let scan = v1::ScanRequest {
-            keyspace: name.clone(),
-            consistency: consistency.clone(),
-            ..v1::ScanRequest::default()
-        };
-        let batch = |one| {
-            Request::Batch(v1::BatchRequest {
-                keyspace: keyspace.to_owned(),
-                operations: vec![one],
-                consistency: consistency.clone(),
-                request_id: None,
-            })
-        };
-        let delete = v1::DeleteRequest {
-            keyspace: name.clone(),
-            key: key.clone(),
-            consistency: consistency.clone(),
-            ..v1::DeleteRequest::default()
-        };
+        fn with(consistency: Option<v1::Consistency>, mut request: impl Call + Leveled) -> Request {
+            *request.consistency_mut() = consistency;
+            request.untyped()
+        }
+        let (mut get, mut scan, mut delete) = (
+            get(keyspace, "k"),
+            scan(keyspace, ""),
+            delete(keyspace, "k"),
+        );
         match self {
-            RequestKind::Get => Request::Get(v1::GetRequest {
-                consistency,
-                ..get_request
-            }),
-            RequestKind::GetAt => Request::Get(v1::GetRequest {
-                consistency,
-                at_revision: revision,
-                ..get_request
-            }),
-            RequestKind::Scan => Request::Scan(scan),
-            RequestKind::ScanAt => Request::Scan(v1::ScanRequest {
-                at_revision: revision,
-                ..scan
-            }),
-            RequestKind::History => Request::History(v1::HistoryRequest {
-                keyspace: name,
-                key,
-                limit: 0,
-                consistency,
-                ..v1::HistoryRequest::default()
-            }),
-            RequestKind::BatchOfGets => batch(a_get()),
-            RequestKind::BatchOfPuts => batch(a_put()),
-            RequestKind::Put => {
-                let Request::Put(put) = put(keyspace, "k", "v") else {
-                    unreachable!()
-                };
-                Request::Put(v1::PutRequest { consistency, ..put })
+            RequestKind::GetAt => get.at_revision = revision,
+            RequestKind::ScanAt => scan.at_revision = revision,
+            RequestKind::DeletePrefix => delete.prefix = true,
+            RequestKind::DeleteIf => delete.if_revision = revision,
+            _ => {}
+        }
+        match self {
+            RequestKind::Get | RequestKind::GetAt => with(consistency, get),
+            RequestKind::Scan | RequestKind::ScanAt => with(consistency, scan),
+            RequestKind::History => with(consistency, history(keyspace, "k")),
+            RequestKind::BatchOfGets => with(consistency, batch(keyspace, vec![op_get("k")])),
+            RequestKind::BatchOfPuts => with(consistency, batch(keyspace, vec![op_put("k", "v")])),
+            RequestKind::Put => with(consistency, put(keyspace, "k", "v")),
+            RequestKind::Delete | RequestKind::DeletePrefix | RequestKind::DeleteIf => {
+                with(consistency, delete)
             }
-            RequestKind::Delete => Request::Delete(delete),
-            RequestKind::DeletePrefix => Request::Delete(v1::DeleteRequest {
-                prefix: true,
-                ..delete
-            }),
-            RequestKind::DeleteIf => Request::Delete(v1::DeleteRequest {
-                if_revision: revision,
-                ..delete
-            }),
-            RequestKind::CompareAndSet => Request::CompareAndSet(v1::CompareAndSetRequest {
-                keyspace: name,
-                key,
-                expect: Some(v1::Expect {
-                    state: Some(v1::expect::State::Present(true)),
-                }),
-                value: Bytes::from_static(b"v"),
-                consistency,
-                ..v1::CompareAndSetRequest::default()
-            }),
-            RequestKind::Transaction => Request::Txn(v1::TxnRequest {
-                keyspace: name,
-                then: vec![a_put()],
-                consistency,
-                ..v1::TxnRequest::default()
-            }),
-            RequestKind::Update => Request::Update(v1::UpdateRequest {
-                keyspace: format!("{keyspace}-counts"),
-                key,
-                change: Some(v1::Change {
-                    change: Some(v1::change::Change::Increment(1)),
-                }),
-                consistency,
-                ..v1::UpdateRequest::default()
-            }),
+            RequestKind::CompareAndSet => {
+                let present = v1::expect::State::Present(true);
+                with(consistency, compare_and_set(keyspace, "k", present, "v"))
+            }
+            RequestKind::Transaction => with(consistency, txn(keyspace, vec![op_put("k", "v")])),
+            RequestKind::Update => {
+                let counts = format!("{keyspace}-counts");
+                with(consistency, update(&counts, "k", Update::Increment(1)))
+            }
         }
     }
 }
@@ -280,11 +218,7 @@ fn is_clean_rejection(error: &GatewayError) -> bool {
 async fn create_keyspaces(world: &TestCluster) {
     for (name, _) in MODES {
         for (name, conflict) in [(name.to_owned(), ""), (format!("{name}-counts"), "counter")] {
-            let options = v1::KeyspaceOptions {
-                mode: name.split('-').next().unwrap().to_owned(),
-                conflict: conflict.to_owned(),
-                ..v1::KeyspaceOptions::default()
-            };
+            let options = with_policy(name.split('-').next().unwrap(), conflict);
             if name == "strong-counts" {
                 continue;
             }

@@ -1,28 +1,15 @@
 //! The guarantees and receipts of consistency levels, sessions and ladders.
 
 use bytes::Bytes;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1;
 use quorate_types::Reason;
 use tonic::Code;
 
-use crate::cluster::world::{TestCluster, get, level, put, with_cluster};
+use crate::cluster::world::{TestCluster, with_cluster};
+use crate::requests::{Leveled, NEW_SESSION, get, in_mode, put};
 
 fn read(name: &str) -> v1::GetRequest {
-    v1::GetRequest {
-        consistency: level(name),
-        ..get("default", "k")
-    }
-}
-
-fn with_token(request: v1::GetRequest, session_token: Bytes) -> v1::GetRequest {
-    let consistency = request.consistency.unwrap_or_default();
-    v1::GetRequest {
-        consistency: Some(v1::Consistency {
-            session_token,
-            ..consistency
-        }),
-        ..request
-    }
+    get("default", "k").at(name)
 }
 
 #[test]
@@ -37,7 +24,7 @@ fn receipts_report_level_node_and_staleness() {
                 ("bounded:2000", v1::Level::Bounded),
                 ("linearizable", v1::Level::Linearizable),
             ] {
-                let receipt = world.get(node, read(name)).await.receipt.unwrap();
+                let receipt = world.call(node, read(name)).await.receipt.unwrap();
                 assert_eq!(receipt.level.unwrap().level, wire as i32);
                 assert!(holders.contains(&usize::try_from(receipt.node - 1).unwrap()));
                 if holders.contains(&node) {
@@ -59,40 +46,23 @@ fn receipts_report_level_node_and_staleness() {
 #[test]
 fn a_session_reads_its_own_writes_anywhere() {
     with_cluster(22, |world| async move {
-        let mut token = Bytes::from_static(&[0]);
+        let mut token = NEW_SESSION;
         for round in 0..40u32 {
             let value = format!("{round}");
-            let Request::Put(write) = put("default", "k", &value) else {
-                unreachable!()
-            };
-            let consistency = Some(v1::Consistency {
-                session_token: token.clone(),
-                ..v1::Consistency::default()
-            });
-            let write = Request::Put(v1::PutRequest {
-                consistency,
-                ..write
-            });
-            let Response::Put(written) = world.request(0, write).await.unwrap() else {
-                panic!("unexpected response");
-            };
+            let write = put("default", "k", &value).in_session(&token);
+            let written = world.call(0, write).await;
             token = written.receipt.unwrap().session_token;
             let node = usize::try_from(round % 4).unwrap();
-            let seen = world
-                .get(node, with_token(read("session"), token.clone()))
-                .await;
+            let seen = world.call(node, read("session").in_session(&token)).await;
             assert_eq!(seen.entry.unwrap().value, value);
             let receipt = seen.receipt.unwrap();
             assert!(receipt.revision >= written.revision);
             token = receipt.session_token;
         }
-        let without = world
-            .request(0, Request::Get(read("session")))
-            .await
-            .unwrap_err();
+        let without = world.request(0, read("session")).await.unwrap_err();
         assert_eq!(without.code(), Code::InvalidArgument);
-        let corrupt = with_token(read("session"), Bytes::from_static(b"garbage"));
-        let error = world.request(0, Request::Get(corrupt)).await.unwrap_err();
+        let corrupt = read("session").in_session(&Bytes::from_static(b"garbage"));
+        let error = world.request(0, corrupt).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::TokenInvalid));
     });
 }
@@ -101,19 +71,12 @@ fn a_session_reads_its_own_writes_anywhere() {
 fn levels_unsupported_by_the_mode_are_rejected() {
     with_cluster(23, |world| async move {
         for mode in ["strong", "eventual"] {
-            let options = v1::KeyspaceOptions {
-                mode: mode.to_owned(),
-                ..Default::default()
-            };
-            world.create(mode, options).await;
+            world.create(mode, in_mode(mode)).await;
         }
         let refused = async |keyspace: &str, name: &str| {
-            let request = v1::GetRequest {
-                consistency: level(name),
-                ..get(keyspace, "k")
-            };
+            let request = get(keyspace, "k").at(name);
             world
-                .request(1, Request::Get(request))
+                .request(1, request)
                 .await
                 .unwrap_err()
                 .reason()
@@ -133,15 +96,11 @@ fn levels_unsupported_by_the_mode_are_rejected() {
 #[test]
 fn a_keyspace_without_a_log_serves_eventual_levels() {
     with_cluster(23, |world| async move {
-        let options = v1::KeyspaceOptions {
-            mode: "eventual".to_owned(),
-            ..Default::default()
-        };
-        world.create("carts", options).await;
+        world.create("carts", in_mode("eventual")).await;
         let written = world.put(1, "carts", "k", "v").await;
         assert!(!written.dot.is_empty());
         for node in 0..world.gateways.len() {
-            let got = world.get(node, get("carts", "k")).await;
+            let got = world.call(node, get("carts", "k")).await;
             assert_eq!(got.entry.unwrap().value, "v");
             let receipt = got.receipt.unwrap();
             assert_eq!(receipt.replicas.len(), 2);
@@ -159,14 +118,14 @@ fn a_ladder_read_reports_its_failed_rungs() {
         world.isolate(leader);
         tokio::time::sleep(std::time::Duration::from_secs(3)).await;
         let ladder = read("linearizable@300 > bounded:1500@300 > stale");
-        let receipt = world.get(leader, ladder).await.receipt.unwrap();
+        let receipt = world.call(leader, ladder).await.receipt.unwrap();
         assert_eq!(receipt.rung, 2);
         assert_eq!(receipt.failed.len(), 2, "{receipt:?}");
     });
 }
 
 async fn rung_of(world: &TestCluster, node: usize, name: &str) -> u32 {
-    world.get(node, read(name)).await.receipt.unwrap().rung
+    world.call(node, read(name)).await.receipt.unwrap().rung
 }
 
 #[test]
@@ -179,11 +138,11 @@ fn a_ladder_takes_the_first_rung_that_can_be_met() {
         world.isolate(leader);
         // Once isolated, the node can serve neither linearizable nor bounded reads, but still has its data.
         tokio::time::sleep(std::time::Duration::from_secs(3)).await;
-        let response = world.get(leader, read(ladder)).await;
+        let response = world.call(leader, read(ladder)).await;
         assert_eq!(response.entry.unwrap().value, "v");
         assert_eq!(response.receipt.unwrap().rung, 2);
         let error = world
-            .request(leader, Request::Get(read("linearizable")))
+            .request(leader, read("linearizable"))
             .await
             .unwrap_err();
         assert_eq!(
@@ -191,7 +150,7 @@ fn a_ladder_takes_the_first_rung_that_can_be_met() {
             (Code::Unavailable, Some(Reason::NoMajority))
         );
         let error = world
-            .request(leader, Request::Get(read("bounded:1500")))
+            .request(leader, read("bounded:1500"))
             .await
             .unwrap_err();
         assert_eq!(error.reason(), Some(Reason::StalenessExceeded), "{error}");

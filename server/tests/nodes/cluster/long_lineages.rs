@@ -7,11 +7,11 @@ use quorate_types::limits::RANGE_ANCESTORS_MAX;
 use quorate_types::{ClientId, RequestHandle, RequestId};
 
 use crate::cluster::merges::merge;
-use crate::cluster::mixed_splits::mixed;
-use crate::cluster::session_splits::{CONVERGENCE, Client, values};
+use crate::cluster::session_splits::{CONVERGENCE, Client};
 use crate::cluster::splits::{KEYSPACE, await_settled, put_with_id, ranges, split};
 use crate::cluster::watches::{resume, start_watch, watch};
 use crate::cluster::world::{eventually, strong, with_cluster};
+use crate::requests::{mixed, sorted_values};
 
 #[test]
 fn watches_and_outcomes_outlive_the_recorded_lineage() {
@@ -99,7 +99,7 @@ fn a_session_does_not_wait_for_the_writes_of_a_neighbouring_range() {
         {
             for (key, value) in [("m", "right"), ("a", "left")] {
                 let got = session.get(&world, node, key, at).await.unwrap();
-                assert_eq!(values(&got), [value], "{at}");
+                assert_eq!(sorted_values(&got), [value], "{at}");
             }
         }
         for at in ["linearizable", "eventual:one"] {

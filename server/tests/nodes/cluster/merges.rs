@@ -12,18 +12,14 @@ use crate::cluster::splits::{
 };
 use crate::cluster::transactions::assert_bug_detected;
 use crate::cluster::watches::{resume, start_watch, watch};
-use crate::cluster::world::{TIMEOUT, TestCluster, eventually, strong, with_cluster};
+use crate::cluster::world::{TestCluster, deadline, eventually, with_cluster};
+use crate::requests::strong;
 
 /// Merges the two ranges that meet at a key, polling until it is done.
 pub async fn merge(world: &TestCluster, at: &str) -> u64 {
-    let until = Instant::now() + TIMEOUT;
-    let request = v1::MergeRangeRequest {
-        keyspace: KEYSPACE.to_owned(),
-        key: at.to_owned().into(),
-    };
+    let until = deadline();
     loop {
-        let pending = world.gateways[1].admin().merge_range(&request, until);
-        let response = pending.await.unwrap();
+        let response = world.request_merge(1, KEYSPACE, at).await.unwrap();
         if response.done {
             return response.range;
         }
@@ -61,7 +57,7 @@ fn check_state_after_merge(seed: u64) {
         await_settled(&world).await;
         let parents = ranges(&world, 0);
         for (key, sequence) in [("b", 1), ("x", 2)] {
-            world.request(0, put_with_id(key, sequence)).await.unwrap();
+            world.call(0, put_with_id(key, sequence)).await;
         }
         lease_two_keys(&world).await;
         // The client's position in the right range is ahead of its position in the left one.
@@ -110,12 +106,7 @@ fn a_merge_aborts_while_a_replica_is_unreachable() {
         let isolated = isolated.unwrap();
         let gateway = (0..4).find(|node| *node != isolated).unwrap();
         world.isolate(isolated);
-        let request = v1::MergeRangeRequest {
-            keyspace: KEYSPACE.to_owned(),
-            key: "m".into(),
-        };
-        let until = Instant::now() + TIMEOUT;
-        let begun = world.gateways[gateway].admin().merge_range(&request, until);
+        let begun = world.request_merge(gateway, KEYSPACE, "m");
         assert!(!begun.await.unwrap().done);
         let is_over = || {
             let catalog = world.nodes[gateway].catalog();
@@ -123,10 +114,7 @@ fn a_merge_aborts_while_a_replica_is_unreachable() {
             over && catalog.keyspace(KEYSPACE).unwrap().ranges.len() == 2
         };
         eventually("the merge is aborted", is_over).await;
-        let polled = world.gateways[gateway]
-            .admin()
-            .merge_range(&request, until)
-            .await;
+        let polled = world.request_merge(gateway, KEYSPACE, "m").await;
         assert!(polled.unwrap_err().to_string().contains("unreachable"));
         for key in ["a", "z"] {
             world.put(gateway, KEYSPACE, key, "on").await;

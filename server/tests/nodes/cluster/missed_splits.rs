@@ -3,19 +3,16 @@
 use std::time::Duration;
 
 use quorate_gateway::Limits;
-use quorate_proto::v1;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::cluster::splits::{KEYSPACE, split};
-use crate::cluster::world::{TIMEOUT, TestCluster, run_simulated, strong};
+use crate::cluster::world::{TestCluster, deadline, run_simulated};
+use crate::requests::in_mode;
+use crate::tasks::holds_by;
 
 async fn lose_a_replica_during_the_second_split(mode: &str) {
     let world = TestCluster::with_nodes(5, Limits::default(), 5).await;
-    let options = v1::KeyspaceOptions {
-        mode: mode.to_owned(),
-        ..strong("ordered")
-    };
-    world.create(KEYSPACE, options).await;
+    world.create(KEYSPACE, in_mode(mode)).await;
     world.put(1, KEYSPACE, "z", "before").await;
     let leader = world.leader(KEYSPACE, "z").await;
     let (replicas, _) = world.replicas(KEYSPACE, "z");
@@ -36,20 +33,10 @@ async fn lose_a_replica_during_the_second_split(mode: &str) {
     let group = world.nodes[leader]
         .group(quorate_types::RangeId(parent))
         .unwrap();
-    let request = v1::SplitRangeRequest {
-        keyspace: KEYSPACE.to_owned(),
-        key: "t".into(),
-    };
-    let deadline = Instant::now() + TIMEOUT;
-    world.gateways[leader]
-        .admin()
-        .split_range(&request, deadline)
-        .await
-        .unwrap();
-    while !group.has_ended() {
-        assert!(Instant::now() < deadline, "the range did not end");
-        sleep(Duration::from_millis(1)).await;
-    }
+    let until = deadline();
+    world.request_split(leader, KEYSPACE, "t").await.unwrap();
+    let has_ended = holds_by(until, 1, async || group.has_ended()).await;
+    assert!(has_ended, "the range did not end");
     world.network.heal();
     world.isolate(lost);
     sleep(Duration::from_secs(5)).await;

@@ -6,15 +6,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_cluster::merges::{with_merge, with_merge_aborted};
 use quorate_cluster::splits::Lineage;
-use quorate_proto::v1;
 use quorate_types::planted::Bug;
-use tokio::time::Instant;
 
 use crate::cluster::merges::merge;
-use crate::cluster::mixed_splits::{mixed, put_eventual};
+use crate::cluster::mixed_splits::put_eventual;
 use crate::cluster::splits::{KEYSPACE, await_settled, ranges, split};
 use crate::cluster::transactions::assert_bug_detected;
-use crate::cluster::world::{TIMEOUT, TestCluster, eventually, with_cluster};
+use crate::cluster::world::{TestCluster, deadline, eventually, with_cluster};
+use crate::requests::mixed;
+use crate::tasks::holds_by;
 
 /// Creates a keyspace split at `m`. Returns the nodes that hold it, and the one that does not.
 async fn two_ranges(world: &TestCluster) -> (Vec<usize>, usize) {
@@ -22,8 +22,7 @@ async fn two_ranges(world: &TestCluster) -> (Vec<usize>, usize) {
     split(world, KEYSPACE, "m").await;
     await_settled(world).await;
     let holders = world.replicas(KEYSPACE, "a").0;
-    let other = (0..4).find(|node| !holders.contains(node));
-    (holders, other.unwrap())
+    (holders, world.stand_in(KEYSPACE, "a"))
 }
 
 async fn write(world: &TestCluster, node: usize, key: &str) {
@@ -32,24 +31,15 @@ async fn write(world: &TestCluster, node: usize, key: &str) {
 
 /// Waits until the writes made by `write` are committed.
 async fn await_absorbed(world: &TestCluster, node: usize, keys: &[&str]) {
-    let until = Instant::now() + TIMEOUT;
+    let until = deadline();
     for key in keys {
-        while world.value(node, KEYSPACE, key).await.as_deref() != Some(key) {
-            assert!(Instant::now() < until, "{key} is lost");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        let is_absorbed = async || world.value(node, KEYSPACE, key).await.as_deref() == Some(key);
+        assert!(holds_by(until, 100, is_absorbed).await, "{key} is lost");
     }
 }
 
 async fn begin_merge(world: &TestCluster, node: usize) {
-    let request = v1::MergeRangeRequest {
-        keyspace: KEYSPACE.to_owned(),
-        key: "m".into(),
-    };
-    let begun = world.gateways[node]
-        .admin()
-        .merge_range(&request, Instant::now() + TIMEOUT);
-    assert!(!begun.await.unwrap().done);
+    assert!(!world.request_merge(node, KEYSPACE, "m").await.unwrap().done);
 }
 
 /// The lineage of the first range in a node's catalog.
@@ -82,7 +72,7 @@ fn merge_with_isolated_stand_in(seed: u64) {
         // A gateway would refuse, because it knows by now that the node is unreachable.
         let catalog = world.nodes[gateway].catalog();
         let keyspace = catalog.keyspace(KEYSPACE).unwrap();
-        let begun = world.nodes[gateway].update_catalog(Instant::now() + TIMEOUT, |base| {
+        let begun = world.nodes[gateway].update_catalog(deadline(), |base| {
             with_merge(base, keyspace.id.0, &keyspace.ranges[1].interval.start)
         });
         begun.await.unwrap();
@@ -192,7 +182,7 @@ fn gaps_left_by_an_aborted_merge_are_closed() {
             write(&world, node, key).await;
         }
         let (both, merge) = (ranges(&world, node), lineage(&world, node).merge.unwrap());
-        let aborted = world.nodes[node].update_catalog(Instant::now() + TIMEOUT, |base| {
+        let aborted = world.nodes[node].update_catalog(deadline(), |base| {
             with_merge_aborted(base, both[0], merge.number)
         });
         aborted.await.unwrap();

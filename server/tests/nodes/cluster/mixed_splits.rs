@@ -2,30 +2,20 @@
 //! exactly once.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::v1::change::Change as Of;
-use quorate_proto::v1::{
-    self, pipeline_request::Request, pipeline_response::Response, typed_value,
-};
+use quorate_proto::v1::typed_value;
+use quorate_types::causal::Update;
 use quorate_types::planted::Bug;
 
 use crate::cluster::merges::merge;
 use crate::cluster::splits::{KEYSPACE, await_settled, ranges, split};
 use crate::cluster::transactions::assert_bug_detected;
-use crate::cluster::world::{
-    TIMEOUT, TestCluster, at_level, eventually, get, level, put, strong, with_cluster,
-};
-
-pub fn mixed(conflict: &str) -> v1::KeyspaceOptions {
-    v1::KeyspaceOptions {
-        mode: "mixed".to_owned(),
-        conflict: conflict.to_owned(),
-        ..strong("ordered")
-    }
-}
+use crate::cluster::world::{TestCluster, deadline, eventually, with_cluster};
+use crate::requests::{LINEARIZABLE, Leveled, NEW_SESSION, ONE, get, mixed, put, text, update};
+use crate::tasks::Workers;
 
 /// Puts at `eventual:one` through a node, and returns the new session token.
 pub async fn put_eventual(
@@ -34,18 +24,9 @@ pub async fn put_eventual(
     (key, value): (&str, &str),
     token: &Bytes,
 ) -> Bytes {
-    let Request::Put(put) = at_level(put(KEYSPACE, key, value), "eventual:one") else {
-        unreachable!("expected a put");
-    };
-    let consistency = put.consistency.map(|base| v1::Consistency {
-        session_token: token.clone(),
-        ..base
-    });
-    let request = Request::Put(v1::PutRequest { consistency, ..put });
-    match world.request(node, request).await.unwrap() {
-        Response::Put(put) => put.receipt.unwrap().session_token,
-        other => panic!("{other:?}"),
-    }
+    let request = put(KEYSPACE, key, value).at(ONE).in_session(token);
+    let written = world.call(node, request).await;
+    written.receipt.unwrap().session_token
 }
 
 fn isolate_during_split(seed: u64) {
@@ -69,7 +50,7 @@ fn isolate_during_split(seed: u64) {
         })
         .await;
         world.isolate(isolated);
-        let mut token = Bytes::from_static(&[0]);
+        let mut token = NEW_SESSION;
         for (key, value) in [("10", "second"), ("40", "second"), ("41", "new")] {
             token = put_eventual(&world, isolated, (key, value), &token).await;
         }
@@ -78,16 +59,9 @@ fn isolate_during_split(seed: u64) {
         put_eventual(&world, leader, ("11", "other"), &Bytes::new()).await;
         world.network.heal();
         for key in ["10", "40", "41", "11"] {
-            let consistency = level("linearizable").map(|base| v1::Consistency {
-                session_token: token.clone(),
-                ..base
-            });
-            let base = v1::GetRequest {
-                consistency,
-                ..get(KEYSPACE, key)
-            };
-            let got = world.get(leader, base).await;
-            let value = String::from_utf8(got.entry.unwrap().value.to_vec()).unwrap();
+            let base = get(KEYSPACE, key).at(LINEARIZABLE).in_session(&token);
+            let got = world.call(leader, base).await;
+            let value = text(&got.entry.unwrap().value);
             let expected = match key {
                 "41" => "new",
                 "11" => "other",
@@ -119,47 +93,30 @@ fn detects_successors_losing_overlay_rows() {
     );
 }
 
-async fn increment(world: &TestCluster, node: usize, key: &str, at: &str) {
-    let change = v1::Change {
-        change: Some(Of::Increment(1)),
-    };
-    let request = Request::Update(v1::UpdateRequest {
-        keyspace: KEYSPACE.to_owned(),
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        change: Some(change),
-        consistency: level(at),
-        ..v1::UpdateRequest::default()
-    });
-    world.request(node, request).await.unwrap();
-}
-
 #[test]
 fn each_increment_counts_once_across_splits_and_merges() {
     with_cluster(62, |world| async move {
         world.create(KEYSPACE, mixed("counter")).await;
-        let (world, stop) = (Arc::new(world), Arc::new(AtomicBool::new(false)));
-        let writers = (0..4).map(|node| {
-            let (world, stop) = (world.clone(), stop.clone());
-            tokio::spawn(async move {
-                let mut counts = [0_i64; 4];
-                for turn in 0.. {
-                    if stop.load(Ordering::Relaxed) {
-                        break;
-                    }
-                    let at = if turn % 5 == 0 {
-                        "linearizable"
-                    } else {
-                        "eventual:one"
-                    };
-                    let key = (turn + node) % counts.len();
-                    increment(&world, node, &format!("{key}0"), at).await;
-                    counts[key] += 1;
-                    tokio::time::sleep(Duration::from_millis(3)).await;
+        let world = Arc::new(world);
+        let writers = Workers::spawn(&world, 0..4, |world, node, stop| async move {
+            let mut counts = [0_i64; 4];
+            for turn in 0.. {
+                if stop.is_set() {
+                    break;
                 }
-                counts
-            })
+                let at = if turn % 5 == 0 {
+                    "linearizable"
+                } else {
+                    "eventual:one"
+                };
+                let key = (turn + node) % counts.len();
+                let request = update(KEYSPACE, &format!("{key}0"), Update::Increment(1));
+                world.call(node, request.at(at)).await;
+                counts[key] += 1;
+                tokio::time::sleep(Duration::from_millis(3)).await;
+            }
+            counts
         });
-        let writers: Vec<_> = writers.collect();
         for at in ["20", "10", "30"] {
             split(&world, KEYSPACE, at).await;
             tokio::time::sleep(Duration::from_millis(200)).await;
@@ -169,10 +126,8 @@ fn each_increment_counts_once_across_splits_and_merges() {
         }
         split(&world, KEYSPACE, "20").await;
         merge(&world, "10").await;
-        stop.store(true, Ordering::Relaxed);
         let mut sums = [0; 4];
-        for writer in writers {
-            let counts = writer.await.unwrap();
+        for counts in writers.finish().await {
             sums.iter_mut()
                 .zip(counts)
                 .for_each(|(sum, count)| *sum += count);
@@ -181,9 +136,9 @@ fn each_increment_counts_once_across_splits_and_merges() {
         assert!(sums.iter().all(|sum| *sum > 50), "{sums:?}");
         for (key, sum) in sums.into_iter().enumerate() {
             let key = format!("{key}0");
-            let until = tokio::time::Instant::now() + TIMEOUT;
+            let until = deadline();
             loop {
-                let got = world.get(key.len(), get(KEYSPACE, &key)).await;
+                let got = world.call(key.len(), get(KEYSPACE, &key)).await;
                 let Some(typed_value::Value::Counter(found)) = got.typed.unwrap().value else {
                     panic!("expected a counter");
                 };
@@ -204,19 +159,17 @@ fn a_range_under_a_bulk_load_leaves_few_rows_to_its_halves() {
     with_cluster(68, |world| async move {
         world.create(KEYSPACE, mixed("siblings")).await;
         let leader = world.leader(KEYSPACE, "0").await;
-        let (world, stop) = (Arc::new(world), Arc::new(AtomicBool::new(false)));
-        let written = Arc::new(AtomicUsize::new(0));
-        let writers = (0..WRITERS).map(|_| {
-            let (world, stop, written) = (world.clone(), stop.clone(), written.clone());
-            tokio::spawn(async move {
-                while !stop.load(Ordering::Relaxed) {
+        let (world, written) = (Arc::new(world), Arc::new(AtomicUsize::new(0)));
+        let writers = Workers::spawn(&world, 0..WRITERS, |world, _, stop| {
+            let written = written.clone();
+            async move {
+                while !stop.is_set() {
                     let key = written.fetch_add(1, Ordering::Relaxed).to_string();
                     put_eventual(&world, leader, (&key, "v"), &Bytes::new()).await;
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
-            })
+            }
         });
-        let writers: Vec<_> = writers.collect();
         eventually("a backlog", || written.load(Ordering::Relaxed) > 3_000).await;
         let parent = ranges(&world, leader)[0];
         let parent = world.nodes[leader].group(parent).unwrap();
@@ -235,10 +188,7 @@ fn a_range_under_a_bulk_load_leaves_few_rows_to_its_halves() {
         };
         let (left, _) = tokio::join!(left, split(&world, KEYSPACE, "5"));
         assert!(left < 1_500, "{left} rows");
-        stop.store(true, Ordering::Relaxed);
-        for writer in writers {
-            writer.await.unwrap();
-        }
+        writers.finish().await;
         await_settled(&world).await;
     });
 }

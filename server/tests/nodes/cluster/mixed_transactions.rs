@@ -2,91 +2,57 @@
 //! eventual write is lost.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1;
 use quorate_types::planted::Bug;
 
-use crate::cluster::keys::op_put;
-use crate::cluster::transactions::{assert_bug_detected, await_settled, txn};
-use crate::cluster::world::{TestCluster, at_level, get, hashed, level, put, with_cluster};
+use crate::cluster::transactions::{assert_bug_detected, await_settled};
+use crate::cluster::world::{TestCluster, with_cluster};
+use crate::requests::{
+    Causal, LINEARIZABLE, Leveled, NEW_SESSION, ONE, get, hashed, op_put, put, sorted_values, txn,
+};
+use crate::tasks::Workers;
 
 const KEYSPACE: &str = "shop";
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 const ROUNDS: usize = 12;
 
-fn put_all(value: &str, consistency: Option<v1::Consistency>) -> v1::TxnRequest {
-    v1::TxnRequest {
-        keyspace: KEYSPACE.to_owned(),
-        then: KEYS.map(|key| op_put(key, value)).into(),
-        consistency,
-        ..v1::TxnRequest::default()
-    }
-}
-
-fn session_level(at: &str, token: &Bytes) -> Option<v1::Consistency> {
-    level(at).map(|base| v1::Consistency {
-        session_token: token.clone(),
-        ..base
-    })
+fn put_all(value: &str) -> v1::TxnRequest {
+    txn(KEYSPACE, KEYS.map(|key| op_put(key, value)).into())
 }
 
 /// The values of a key once the session's writes are committed. With an empty token, uses a fence instead.
 async fn values(world: &TestCluster, node: usize, key: &str, token: &Bytes) -> Vec<String> {
-    let consistency = session_level("linearizable", token).map(|base| v1::Consistency {
-        fence: token.is_empty(),
-        ..base
-    });
-    let base = v1::GetRequest {
-        consistency,
-        ..get(KEYSPACE, key)
-    };
-    let got = world.get(node, base).await;
-    let all = got.entry.into_iter().chain(got.siblings);
-    let texts = all.map(|entry| String::from_utf8(entry.value.to_vec()).unwrap());
-    texts.collect()
+    let request = get(KEYSPACE, key).at(LINEARIZABLE).in_session(token);
+    sorted_values(&world.call(node, request.fenced(token.is_empty())).await)
 }
 
-/// Skews the clocks, so that some logs are always ahead of the commit timestamps.
-fn skew_clocks(world: &TestCluster) {
-    for (clock, offset) in world.clocks.iter().zip([-150_000, 0, 200_000, 90_000]) {
-        clock.set_offset(offset);
-    }
-}
+/// Some logs are always ahead of the commit timestamps.
+const OFFSETS_MICROS: [i64; 4] = [-150_000, 0, 200_000, 90_000];
 
 /// Eventual puts with an empty context run concurrently with transactions on the same keys. They replace
 /// nothing, so each transaction's values stay until the next transaction.
 fn both_stores_write(seed: u64) {
     with_cluster(seed, |world| async move {
-        skew_clocks(&world);
+        world.skew_clocks(OFFSETS_MICROS);
         world.create(KEYSPACE, hashed(8)).await;
-        let (world, stop) = (Arc::new(world), Arc::new(AtomicBool::new(false)));
-        let eventual_writers = (0..4).map(|node| {
-            let (world, stop) = (world.clone(), stop.clone());
-            tokio::spawn(async move {
-                let mut count = 0;
-                while !stop.load(Ordering::Relaxed) {
-                    let key = KEYS[(count + node) % KEYS.len()];
-                    let Request::Put(one) = put(KEYSPACE, key, "beside") else {
-                        unreachable!("expected a put");
-                    };
-                    let one = Request::Put(v1::PutRequest {
-                        context: Some(Bytes::new()),
-                        ..one
-                    });
-                    // This may fail with too many siblings.
-                    let _ = world.request(node, at_level(one, "eventual:one")).await;
-                    count += 1;
-                    tokio::time::sleep(Duration::from_millis(15)).await;
-                }
-            })
+        let world = Arc::new(world);
+        let eventual_writers = Workers::spawn(&world, 0..4, |world, node, stop| async move {
+            let mut count = 0;
+            while !stop.is_set() {
+                let key = KEYS[(count + node) % KEYS.len()];
+                let one = put(KEYSPACE, key, "beside").with_context(Bytes::new());
+                // This may fail with too many siblings.
+                let _ = world.request(node, one.at(ONE)).await;
+                count += 1;
+                tokio::time::sleep(Duration::from_millis(15)).await;
+            }
         });
-        let eventual_writers: Vec<_> = eventual_writers.collect();
         for round in 0..ROUNDS {
             let value = format!("round {round}");
-            let done = txn(&world, round % 4, put_all(&value, None)).await;
+            let done = world.call(round % 4, put_all(&value)).await;
             assert!(done.succeeded);
             for (at, key) in KEYS.iter().enumerate() {
                 let found = values(&world, (round + at) % 4, key, &Bytes::new()).await;
@@ -94,10 +60,7 @@ fn both_stores_write(seed: u64) {
                 assert_eq!(ours, [&value], "wrong committed value: {key} of {found:?}");
             }
         }
-        stop.store(true, Ordering::Relaxed);
-        for one in eventual_writers {
-            one.await.unwrap();
-        }
+        eventual_writers.finish().await;
         await_settled(&world).await;
     });
 }
@@ -120,35 +83,25 @@ fn detects_dots_derived_from_the_commit_timestamp() {
 #[test]
 fn a_session_replaces_what_its_transaction_has_written() {
     with_cluster(84, |world| async move {
-        skew_clocks(&world);
+        world.skew_clocks(OFFSETS_MICROS);
         world.create(KEYSPACE, hashed(8)).await;
-        let mut token = Bytes::from_static(&[0]);
+        let mut token = NEW_SESSION;
         for round in 0..ROUNDS {
             let (first, second) = (format!("{round} in one step"), format!("{round} after it"));
-            let request = put_all(&first, session_level("linearizable", &token));
-            token = txn(&world, round % 4, request)
+            let request = put_all(&first).at(LINEARIZABLE).in_session(&token);
+            token = world
+                .call(round % 4, request)
                 .await
                 .receipt
                 .unwrap()
                 .session_token;
             for (at, key) in KEYS.iter().enumerate() {
                 let node = (round + at) % 4;
-                let read = v1::GetRequest {
-                    consistency: session_level("eventual:one", &token),
-                    ..get(KEYSPACE, key)
-                };
-                let got = world.get(node, read).await;
+                let read = get(KEYSPACE, key).at(ONE).in_session(&token);
+                let got = world.call(node, read).await;
                 assert_eq!(got.entry.unwrap().value, first, "{key} at node {node}");
-                let Request::Put(one) = put(KEYSPACE, key, &second) else {
-                    unreachable!("expected a put");
-                };
-                let one = Request::Put(v1::PutRequest {
-                    consistency: session_level("eventual:one", &token),
-                    ..one
-                });
-                let Response::Put(done) = world.request((node + 1) % 4, one).await.unwrap() else {
-                    panic!("unexpected response");
-                };
+                let one = put(KEYSPACE, key, &second).at(ONE).in_session(&token);
+                let done = world.call((node + 1) % 4, one).await;
                 token = done.receipt.unwrap().session_token;
                 let found = values(&world, node, key, &token).await;
                 assert_eq!(found, [second.as_str()], "{key} at node {node}");

@@ -1,14 +1,15 @@
 //! Replica moves under write load, and draining and removing nodes.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_proto::v1;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
-use crate::cluster::world::{TIMEOUT, TestCluster, at_level, get, level, put, with_cluster};
+use crate::cluster::world::{TestCluster, deadline, with_cluster};
+use crate::requests::{Leveled, get, hashed, in_mode, put};
+use crate::tasks::Workers;
 
 /// Number of keys written before any move.
 const KEYS: usize = 40;
@@ -22,7 +23,7 @@ pub fn holders(world: &TestCluster, keyspace: &str) -> (RangeId, Vec<NodeId>, No
 
 /// Moves a replica, polling until it is done.
 pub async fn move_replica(world: &TestCluster, range: RangeId, from: NodeId, to: NodeId) {
-    let until = Instant::now() + TIMEOUT;
+    let until = deadline();
     let request = v1::MoveRangeRequest {
         range: range.0,
         from: from.0,
@@ -42,7 +43,7 @@ pub async fn move_replica(world: &TestCluster, range: RangeId, from: NodeId, to:
 async fn fill(world: &TestCluster, keyspace: &str, write_at: &str) {
     for key in 0..KEYS {
         let request = put(keyspace, &format!("key/{key}"), &format!("{key}"));
-        let written = world.request(key % 4, at_level(request, write_at)).await;
+        let written = world.request(key % 4, request.at(write_at)).await;
         written.unwrap();
     }
 }
@@ -50,11 +51,8 @@ async fn fill(world: &TestCluster, keyspace: &str, write_at: &str) {
 async fn check(world: &TestCluster, keyspace: &str, read_at: &str) {
     for node in 0..world.gateways.len() {
         for key in 0..KEYS {
-            let request = v1::GetRequest {
-                consistency: level(read_at),
-                ..get(keyspace, &format!("key/{key}"))
-            };
-            let response = world.get(node, request).await;
+            let request = get(keyspace, &format!("key/{key}")).at(read_at);
+            let response = world.call(node, request).await;
             let value = response.entry.map(|entry| entry.value).unwrap_or_default();
             assert_eq!(value, format!("{key}"), "key {key} at node {}", node + 1);
         }
@@ -63,27 +61,19 @@ async fn check(world: &TestCluster, keyspace: &str, read_at: &str) {
 
 fn check_moves(mode: &'static str, write_at: &'static str, read_at: &'static str, seed: u64) {
     with_cluster(seed, move |world| async move {
-        let options = v1::KeyspaceOptions {
-            mode: mode.to_owned(),
-            ..v1::KeyspaceOptions::default()
-        };
-        world.create("moving", options).await;
+        world.create("moving", in_mode(mode)).await;
         fill(&world, "moving", write_at).await;
         let (range, held, free) = holders(&world, "moving");
         let world = Arc::new(world);
-        let stop = Arc::new(AtomicBool::new(false));
-        let writer = tokio::spawn({
-            let (world, stop) = (world.clone(), stop.clone());
-            async move {
-                let mut written = 0;
-                while !stop.load(Ordering::Relaxed) {
-                    let request = put("moving", &format!("late/{written}"), "x");
-                    let request = at_level(request, write_at);
-                    world.request(written % 4, request).await.unwrap();
-                    written += 1;
-                }
-                written
+        let writer = Workers::spawn(&world, [()], |world, (), stop| async move {
+            let mut written = 0;
+            while !stop.is_set() {
+                let request = put("moving", &format!("late/{written}"), "x");
+                let request = request.at(write_at);
+                world.call(written % 4, request).await;
+                written += 1;
             }
+            written
         });
         // Move the replica off each of its nodes and back. The last one may or may not be the leader by
         // then.
@@ -94,16 +84,12 @@ fn check_moves(mode: &'static str, write_at: &'static str, read_at: &'static str
             move_replica(&world, range, from, free).await;
             free = from;
         }
-        stop.store(true, Ordering::Relaxed);
-        let written = writer.await.unwrap();
+        let written = writer.finish().await[0];
         assert!(written > 100, "{written} writes");
         check(&world, "moving", read_at).await;
         for key in 0..written {
-            let request = v1::GetRequest {
-                consistency: level(read_at),
-                ..get("moving", &format!("late/{key}"))
-            };
-            assert!(world.get(key % 4, request).await.found, "late/{key}");
+            let request = get("moving", &format!("late/{key}")).at(read_at);
+            assert!(world.call(key % 4, request).await.found, "late/{key}");
         }
         let (_, now, _) = holders(&world, "moving");
         for node in &world.nodes {
@@ -131,14 +117,10 @@ fn a_replica_of_an_eventual_range_moves_with_all_that_was_acknowledged() {
 #[test]
 fn a_node_is_drained_and_removed() {
     with_cluster(304, |world| async move {
-        let options = v1::KeyspaceOptions {
-            partitioning: "hash(8)".to_owned(),
-            ..v1::KeyspaceOptions::default()
-        };
-        world.create("many", options).await;
+        world.create("many", hashed(8)).await;
         fill(&world, "many", "linearizable").await;
         let drained = world.nodes[0].node_id();
-        let until = Instant::now() + TIMEOUT;
+        let until = deadline();
         let removal = v1::RemoveNodeRequest {
             node: drained.0,
             force: false,

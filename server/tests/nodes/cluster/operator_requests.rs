@@ -2,39 +2,24 @@
 
 use quorate_proto::v1;
 use quorate_types::NodeId;
-use tokio::time::Instant;
 
 use crate::cluster::merges::merge;
 use crate::cluster::splits::{KEYSPACE, await_settled, split};
-use crate::cluster::world::{TIMEOUT, TestCluster, strong, with_cluster};
+use crate::cluster::world::{TestCluster, deadline, with_cluster};
+use crate::requests::strong;
 
 async fn is_split(world: &TestCluster, node: usize) -> bool {
-    let request = v1::SplitRangeRequest {
-        keyspace: KEYSPACE.to_owned(),
-        key: "m".into(),
-    };
-    let pending = world.gateways[node]
-        .admin()
-        .split_range(&request, Instant::now() + TIMEOUT);
-    pending.await.unwrap().done
+    world.request_split(node, KEYSPACE, "m").await.unwrap().done
 }
 
 async fn is_merged(world: &TestCluster, node: usize) -> bool {
-    let request = v1::MergeRangeRequest {
-        keyspace: KEYSPACE.to_owned(),
-        key: "m".into(),
-    };
-    let pending = world.gateways[node]
-        .admin()
-        .merge_range(&request, Instant::now() + TIMEOUT);
-    pending.await.unwrap().done
+    world.request_merge(node, KEYSPACE, "m").await.unwrap().done
 }
 
 /// Creates the keyspace, and returns the node that holds none of its replicas.
 async fn create_keyspace(world: &TestCluster) -> usize {
     world.create(KEYSPACE, strong("ordered")).await;
-    let (holders, _) = world.replicas(KEYSPACE, "m");
-    (0..4).find(|node| !holders.contains(node)).unwrap()
+    world.stand_in(KEYSPACE, "m")
 }
 
 #[test]
@@ -72,7 +57,7 @@ fn identical_concurrent_requests_all_succeed() {
         let is_moved = async |node: usize| {
             let pending = world.gateways[node]
                 .admin()
-                .move_range(&request, Instant::now() + TIMEOUT);
+                .move_range(&request, deadline());
             pending.await.unwrap().done
         };
         assert_eq!(tokio::join!(is_moved(2), is_moved(3)), (false, false));

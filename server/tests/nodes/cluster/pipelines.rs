@@ -7,17 +7,18 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use quorate_gateway::{KvService, PIPELINE_IN_FLIGHT_MAX};
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1::{self, pipeline_response::Response};
 use tonic::Status;
 
-use crate::cluster::world::{get, put, with_cluster};
+use crate::cluster::world::with_cluster;
+use crate::requests::{Call, get, put};
 
 type PipelineItem = Result<v1::PipelineRequest, Status>;
 
-fn pipeline_item(id: u64, request: Request) -> PipelineItem {
+fn pipeline_item(id: u64, request: impl Call) -> PipelineItem {
     Ok(v1::PipelineRequest {
         id,
-        request: Some(request),
+        request: Some(request.untyped()),
         timeout_ms: 30_000,
     })
 }
@@ -67,7 +68,7 @@ fn a_client_that_does_not_read_gets_backpressure() {
         let counter = Arc::clone(&taken);
         let requests = stream::iter(0..100_000u64).map(move |id| {
             counter.fetch_add(1, Ordering::Relaxed);
-            pipeline_item(id, Request::Get(get("default", "k")))
+            pipeline_item(id, get("default", "k"))
         });
         let mut responses = service.run_pipeline(requests);
         tokio::time::sleep(Duration::from_secs(20)).await;

@@ -2,16 +2,15 @@
 
 use bytes::Bytes;
 use quorate_cluster::catalog::next_epoch;
-use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion};
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_cluster::version::ClusterVersion;
+use quorate_proto::v1;
 use quorate_types::limits::BATCH_OPERATIONS_MAX;
-use tokio::time::Instant;
 
 use crate::cluster::indexes::{build, by_town, in_town, query, query_all};
-use crate::cluster::keys::op_put;
 use crate::cluster::splits::{KEYSPACE, split};
 use crate::cluster::upgrades::set_cluster_version;
-use crate::cluster::world::{TIMEOUT, TestCluster, eventually, strong, with_cluster};
+use crate::cluster::world::{TestCluster, deadline, with_cluster};
+use crate::requests::{batch, delete, op_put, strong};
 
 fn reveals_secret(token: &Bytes) -> bool {
     token.windows(6).any(|bytes| bytes == b"secret")
@@ -27,27 +26,22 @@ async fn put_many(world: &TestCluster, prefix: &str, count: usize) {
     };
     let operations: Vec<v1::Operation> = (0..count).map(put).collect();
     for operations in operations.chunks(BATCH_OPERATIONS_MAX) {
-        let batch = v1::BatchRequest {
-            keyspace: KEYSPACE.to_owned(),
-            operations: operations.to_vec(),
-            ..v1::BatchRequest::default()
-        };
-        world.request(0, Request::Batch(batch)).await.unwrap();
+        let batch = batch(KEYSPACE, operations.to_vec());
+        world.call(0, batch).await;
     }
 }
 
 #[test]
 fn query_tokens_hide_the_entries_of_other_keys() {
     with_cluster(411, async |world| {
-        let version = || world.nodes[0].catalog().cluster_version();
-        eventually("the version is raised", || version() == CLUSTER_VERSION).await;
+        world.await_current_version().await;
         world.create(KEYSPACE, strong("ordered")).await;
         build(&world, KEYSPACE, by_town()).await;
         world.put(0, KEYSPACE, "own/1", &in_town("a")).await;
         world.put(0, KEYSPACE, "own/2", &in_town("z")).await;
         put_many(&world, "other/", 4_200).await;
         // Access control without a key in the catalog, as release 2 leaves it if no user has a password.
-        let enabled = world.nodes[0].update_catalog(Instant::now() + TIMEOUT, |base| {
+        let enabled = world.nodes[0].update_catalog(deadline(), |base| {
             let mut next = next_epoch(base);
             next.access.get_or_insert_default().enabled = true;
             Ok(next)
@@ -58,10 +52,7 @@ fn query_tokens_hide_the_entries_of_other_keys() {
             limit: 1,
             ..query(KEYSPACE, "", "linearizable")
         };
-        let first_token = async || match world.request(0, Request::Query(request.clone())).await {
-            Ok(Response::Query(page)) => page.next_page_token,
-            other => panic!("{other:?}"),
-        };
+        let first_token = async || world.call(0, request.clone()).await.next_page_token;
         let encrypted = first_token().await;
         // Older nodes must be able to read the token, which shows where the page ends.
         set_cluster_version(&world, ClusterVersion(8)).await;
@@ -69,7 +60,7 @@ fn query_tokens_hide_the_entries_of_other_keys() {
         assert!(reveals_secret(&plain) && !reveals_secret(&encrypted));
         world.gateways[0]
             .admin()
-            .finish_upgrade(Instant::now() + TIMEOUT)
+            .finish_upgrade(deadline())
             .await
             .unwrap();
         for page_token in [encrypted, plain] {
@@ -78,10 +69,7 @@ fn query_tokens_hide_the_entries_of_other_keys() {
                 ..request.clone()
             };
 
-            world
-                .request(3, Request::Query(rest.clone()))
-                .await
-                .unwrap();
+            world.call(3, rest.clone()).await;
             let rows = query_all(&world, rest).await;
             assert_eq!(rows, [(in_town("z"), "own/2".to_owned())]);
         }
@@ -95,14 +83,10 @@ fn prefix_deletion_tokens_hide_the_start_of_the_range() {
         split(&world, KEYSPACE, "other/secret").await;
         put_many(&world, "own/", 1_001).await;
         let request = v1::DeleteRequest {
-            keyspace: KEYSPACE.to_owned(),
-            key: "own/".into(),
             prefix: true,
-            ..v1::DeleteRequest::default()
+            ..delete(KEYSPACE, "own/")
         };
-        let Ok(Response::Delete(step)) = world.request(0, Request::Delete(request)).await else {
-            panic!("the deletion failed");
-        };
+        let step = world.call(0, request).await;
         assert!(!step.next_page_token.is_empty() && !reveals_secret(&step.next_page_token));
     });
 }

@@ -4,18 +4,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_cluster::transport::FaultRates;
-use quorate_proto::v1::change::{Change, Elements};
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_types::NodeId;
+use quorate_proto::v1;
+use quorate_simulate::{EPOCH, node_id};
+use quorate_types::causal::Update;
 use tokio::time::sleep;
 
-use crate::cluster::keys::op_delete;
-use crate::cluster::mixed_splits::mixed;
 use crate::cluster::session_splits::{CONVERGENCE, Client, committed};
-use crate::cluster::splits::{KEYSPACE, put_with_id};
-use crate::cluster::world::{TestCluster, at_level, get, level, put, with_cluster};
-
-const ONE: &str = "eventual:one";
+use crate::cluster::splits::KEYSPACE;
+use crate::cluster::world::{TestCluster, with_cluster};
+use crate::requests::{
+    Causal, Leveled, ONE, Retryable, batch, delete, get, mixed, op_delete, put, request_id, update,
+};
 
 /// Creates the keyspace, and returns the nodes that hold it.
 async fn create(world: &TestCluster, conflict: &str) -> Vec<usize> {
@@ -25,20 +24,12 @@ async fn create(world: &TestCluster, conflict: &str) -> Vec<usize> {
     world.replicas(KEYSPACE, "k").0
 }
 
-fn delete(key: &str, at: &str) -> v1::DeleteRequest {
-    v1::DeleteRequest {
-        keyspace: KEYSPACE.to_owned(),
-        key: key.to_owned().into(),
-        consistency: level(at),
-        ..v1::DeleteRequest::default()
-    }
+fn delete_at(key: &str, at: &str) -> v1::DeleteRequest {
+    delete(KEYSPACE, key).at(at)
 }
 
 async fn deleted(world: &TestCluster, node: usize, request: v1::DeleteRequest) -> u64 {
-    match world.request(node, Request::Delete(request)).await.unwrap() {
-        Response::Delete(response) => response.deleted,
-        other => panic!("{other:?}"),
-    }
+    world.call(node, request).await.deleted
 }
 
 #[test]
@@ -47,12 +38,12 @@ fn a_delete_counts_only_keys_that_existed() {
         create(&world, "siblings").await;
         for node in 0..4 {
             for at in [ONE, "linearizable@200 > eventual:one"] {
-                assert_eq!(deleted(&world, node, delete("never", at)).await, 0);
+                assert_eq!(deleted(&world, node, delete_at("never", at)).await, 0);
                 world.put(node, KEYSPACE, "k", "v").await;
                 sleep(Duration::from_secs(1)).await;
-                assert_eq!(deleted(&world, node, delete("k", at)).await, 1, "{at}");
+                assert_eq!(deleted(&world, node, delete_at("k", at)).await, 1, "{at}");
                 sleep(Duration::from_secs(1)).await;
-                assert_eq!(deleted(&world, node, delete("k", at)).await, 0, "{at}");
+                assert_eq!(deleted(&world, node, delete_at("k", at)).await, 0, "{at}");
             }
         }
     });
@@ -63,28 +54,15 @@ fn a_retried_delete_and_a_batch_report_what_they_deleted() {
     with_cluster(422, async |world| {
         let node = create(&world, "siblings").await[0];
         for key in ["k", "l"] {
-            let request = at_level(put(KEYSPACE, key, "v"), ONE);
-            world.request(node, request).await.unwrap();
+            let request = put(KEYSPACE, key, "v").at(ONE);
+            world.call(node, request).await;
         }
-        let Request::Put(v1::PutRequest { request_id, .. }) = put_with_id("k", 1) else {
-            panic!("unexpected request");
-        };
-        let request = v1::DeleteRequest {
-            request_id,
-            ..delete("k", ONE)
-        };
+        let request = delete_at("k", ONE).with_id(request_id(99, 1, EPOCH));
         assert_eq!(deleted(&world, node, request.clone()).await, 1);
         assert_eq!(deleted(&world, node, request).await, 1);
 
-        let batch = Request::Batch(v1::BatchRequest {
-            keyspace: KEYSPACE.to_owned(),
-            operations: vec![op_delete("k"), op_delete("l")],
-            consistency: level(ONE),
-            ..v1::BatchRequest::default()
-        });
-        let Response::Batch(batch) = world.request(node, batch).await.unwrap() else {
-            panic!("unexpected response");
-        };
+        let batch = batch(KEYSPACE, vec![op_delete("k"), op_delete("l")]).at(ONE);
+        let batch = world.call(node, batch).await;
         let found: Vec<bool> = batch.results.iter().map(|result| result.found).collect();
         assert_eq!(found, [false, true]);
     });
@@ -100,11 +78,8 @@ fn a_node_that_missed_a_put_deletes_it_only_with_a_context() {
         let kept = client.put_at(&world, current, "kept", "v", ONE);
         kept.await.unwrap();
         let gone = client.put_at(&world, current, "gone", "v", ONE);
-        let with_context = v1::DeleteRequest {
-            context: Some(gone.await.unwrap().context),
-            ..delete("gone", ONE)
-        };
-        assert_eq!(deleted(&world, lagging, delete("kept", ONE)).await, 0);
+        let with_context = delete_at("gone", ONE).with_context(gone.await.unwrap().context);
+        assert_eq!(deleted(&world, lagging, delete_at("kept", ONE)).await, 0);
         assert_eq!(deleted(&world, lagging, with_context.clone()).await, 1);
         assert_eq!(deleted(&world, lagging, with_context).await, 0);
         world.network.heal();
@@ -121,8 +96,7 @@ fn a_delete_counts_a_value_that_its_session_wrote_at_another_node() {
         let mut client = Client::with_session();
         let written = client.put_at(&world, holders[0], "k", "v", ONE);
         written.await.unwrap();
-        let mut request = delete("k", ONE);
-        request.consistency.as_mut().unwrap().session_token = client.token;
+        let request = delete_at("k", ONE).in_session(&client.token);
         assert_eq!(deleted(&world, holders[1], request).await, 1);
     });
 }
@@ -132,21 +106,11 @@ fn the_elements_of_a_set_are_one_key_without_siblings() {
     with_cluster(425, async |world| {
         let node = create(&world, "set").await[0];
         let elements = ["x", "y", "z"].map(Bytes::from).to_vec();
-        let add = Request::Update(v1::UpdateRequest {
-            keyspace: KEYSPACE.to_owned(),
-            key: "k".into(),
-            change: Some(v1::Change {
-                change: Some(Change::Add(Elements { elements })),
-            }),
-            consistency: level(ONE),
-            ..v1::UpdateRequest::default()
-        });
-        let Response::Update(added) = world.request(node, add).await.unwrap() else {
-            panic!("unexpected response");
-        };
+        let add = update(KEYSPACE, "k", Update::Add(elements)).at(ONE);
+        let added = world.call(node, add).await;
         assert_eq!(added.receipt.unwrap().siblings, 0);
-        assert_eq!(deleted(&world, node, delete("k", ONE)).await, 1);
-        assert_eq!(deleted(&world, node, delete("k", ONE)).await, 0);
+        assert_eq!(deleted(&world, node, delete_at("k", ONE)).await, 1);
+        assert_eq!(deleted(&world, node, delete_at("k", ONE)).await, 0);
     });
 }
 
@@ -158,11 +122,8 @@ struct Measured {
 }
 
 async fn read(world: &TestCluster, node: usize, key: &str) -> v1::GetResponse {
-    let request = v1::GetRequest {
-        consistency: level(ONE),
-        ..get(KEYSPACE, key)
-    };
-    world.get(node, request).await
+    let request = get(KEYSPACE, key).at(ONE);
+    world.call(node, request).await
 }
 
 /// Writes new keys at each replica in turn, and reads them at the next one after its estimate.
@@ -171,8 +132,8 @@ async fn measure(world: &TestCluster, holders: &[usize], phase: &str, writes: us
     for index in 0..writes {
         let key = format!("{phase}{index}");
         let [writer, reader] = [index, index + 1].map(|at| holders[at % holders.len()]);
-        let request = at_level(put(KEYSPACE, &key, "v"), ONE);
-        world.request(writer, request).await.unwrap();
+        let request = put(KEYSPACE, &key, "v").at(ONE);
+        world.call(writer, request).await;
         let receipt = read(world, reader, &key).await.receipt.unwrap();
         if let Some(micros) = receipt.visible_after_us {
             sleep(Duration::from_micros(micros)).await;
@@ -216,7 +177,7 @@ fn the_visibility_estimate_is_absent_before_a_partition_is_detected() {
         assert_estimates_hold(&world, &holders, "healthy").await;
         world.isolate(holders[1]);
         measure(&world, &holders, "onset", 6).await;
-        let isolated = NodeId(holders[1] as u64 + 1);
+        let isolated = node_id(holders[1]);
         assert!(world.nodes[holders[0]].peer_reachable(isolated));
         let partitioned = measure(&world, &holders, "partitioned", 60).await;
         assert_eq!(partitioned.estimates, 0, "{partitioned:?}");

@@ -1,69 +1,10 @@
 //! A retry with the same request ID returns the results of the first attempt, not the current values.
 
 use bytes::Bytes;
-use quorate_proto::v1::operation::{self, Operation as Of};
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1;
 
-use crate::cluster::world::{TestCluster, with_cluster};
-
-fn key(name: &'static str) -> Bytes {
-    Bytes::from_static(name.as_bytes())
-}
-
-fn get(name: &'static str) -> v1::Operation {
-    let get = operation::Get { key: key(name) };
-    v1::Operation {
-        operation: Some(Of::Get(get)),
-    }
-}
-
-fn put(name: &'static str, value: &'static str) -> v1::Operation {
-    let put = operation::Put {
-        key: key(name),
-        value: key(value),
-        ..operation::Put::default()
-    };
-    v1::Operation {
-        operation: Some(Of::Put(put)),
-    }
-}
-
-fn delete(name: &'static str) -> v1::Operation {
-    let delete = operation::Delete { key: key(name) };
-    v1::Operation {
-        operation: Some(Of::Delete(delete)),
-    }
-}
-
-fn batch_with_id(
-    world: &TestCluster,
-    sequence: u64,
-    keyspace: &str,
-    operations: Vec<v1::Operation>,
-) -> v1::BatchRequest {
-    v1::BatchRequest {
-        keyspace: keyspace.to_owned(),
-        operations,
-        request_id: Some(v1::RequestId {
-            client: 7,
-            sequence,
-            first_tried: world.nodes[0].now().0,
-            retry_age_us: None,
-        }),
-        ..v1::BatchRequest::default()
-    }
-}
-
-async fn batch(world: &TestCluster, request: &v1::BatchRequest) -> v1::BatchResponse {
-    match world
-        .request(0, Request::Batch(request.clone()))
-        .await
-        .unwrap()
-    {
-        Response::Batch(batch) => batch,
-        other => panic!("{other:?}"),
-    }
-}
+use crate::cluster::world::with_cluster;
+use crate::requests::{Retryable, batch, op_delete, op_get, op_put};
 
 /// The result of each operation: whether it found the key, and the value.
 fn outcomes(response: &v1::BatchResponse) -> Vec<(bool, Option<Bytes>)> {
@@ -74,32 +15,27 @@ fn outcomes(response: &v1::BatchResponse) -> Vec<(bool, Option<Bytes>)> {
 
 fn mixed_operations() -> Vec<v1::Operation> {
     vec![
-        get("a"),
-        put("a", "second"),
-        get("a"),
-        put("a", "third"),
-        get("a"),
-        delete("b"),
-        get("b"),
+        op_get("a"),
+        op_put("a", "second"),
+        op_get("a"),
+        op_put("a", "third"),
+        op_get("a"),
+        op_delete("b"),
+        op_get("b"),
     ]
 }
 
 #[test]
 fn a_retried_batch_returns_its_original_results() {
     with_cluster(95, |world| async move {
-        batch(
-            &world,
-            &batch_with_id(
-                &world,
-                1,
-                "default",
-                vec![put("a", "first"), put("b", "there")],
-            ),
-        )
-        .await;
-        let request = batch_with_id(&world, 2, "default", mixed_operations());
-        let first = batch(&world, &request).await;
-        let value = |value: &'static str| (true, Some(key(value)));
+        let numbered = |sequence, operations| {
+            batch("default", operations).with_id(world.request_id(7, sequence))
+        };
+        let first = vec![op_put("a", "first"), op_put("b", "there")];
+        world.call(0, numbered(1, first)).await;
+        let request = numbered(2, mixed_operations());
+        let first = world.call(0, request.clone()).await;
+        let value = |value: &'static str| (true, Some(Bytes::from(value)));
         let wanted = vec![
             value("first"),
             (false, None),
@@ -111,9 +47,9 @@ fn a_retried_batch_returns_its_original_results() {
         ];
         assert_eq!(outcomes(&first), wanted);
 
-        let other = vec![put("a", "later"), put("b", "again")];
-        batch(&world, &batch_with_id(&world, 3, "default", other)).await;
-        let again = batch(&world, &request).await;
+        let other = vec![op_put("a", "later"), op_put("b", "again")];
+        world.call(0, numbered(3, other)).await;
+        let again = world.call(0, request.clone()).await;
         assert!(again.receipt.as_ref().unwrap().replayed);
         assert_eq!(outcomes(&again), wanted);
     });
@@ -127,24 +63,23 @@ fn a_retried_batch_without_history_reports_collected_reads() {
             ..v1::KeyspaceOptions::default()
         };
         world.create("short", options).await;
-        batch(
-            &world,
-            &batch_with_id(&world, 1, "short", vec![put("a", "first")]),
-        )
-        .await;
-        let request = batch_with_id(&world, 2, "short", vec![get("a"), put("a", "second")]);
-        batch(&world, &request).await;
+        let numbered = |sequence, operations| {
+            batch("short", operations).with_id(world.request_id(7, sequence))
+        };
+        world.call(0, numbered(1, vec![op_put("a", "first")])).await;
+        let request = numbered(2, vec![op_get("a"), op_put("a", "second")]);
+        world.call(0, request.clone()).await;
         let mut sequence = 2;
         let again = loop {
             // The history floor only advances with later entries.
             sequence += 1;
-            let other = vec![put("c", "c")];
-            batch(&world, &batch_with_id(&world, sequence, "short", other)).await;
-            let again = batch(&world, &request).await;
+            let other = vec![op_put("c", "c")];
+            world.call(0, numbered(sequence, other)).await;
+            let again = world.call(0, request.clone()).await;
             if again.results[0].error.is_some() {
                 break again;
             }
-            assert_eq!(outcomes(&again)[0], (true, Some(key("first"))));
+            assert_eq!(outcomes(&again)[0], (true, Some("first".into())));
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         };
         let error = again.results[0].error.as_ref().unwrap();

@@ -1,21 +1,23 @@
 //! Clusters that grow, change their replication, and lose nodes or disks.
 
+use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate_cluster::environment::SimulatedClock;
-use quorate_cluster::transport::{DeliveryEvent, SimulatedNetwork};
+use quorate_cluster::transport::DeliveryEvent;
 use quorate_eventual::EventualOptions;
-use quorate_gateway::Limits;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1;
 use quorate_raft::{Redundancy, seed_thread};
-use quorate_simulate::{EPOCH, NodeSettings, Process, node_id};
+use quorate_simulate::{NodeOptions, NodeSettings, Process, node_id, node_index};
 use quorate_storage::disk::SimDisk;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::world::{TIMEOUT, at_level, eventually, get, put, run_simulated};
+use crate::cluster::world::{TIMEOUT, deadline, eventually, run_simulated};
+use crate::requests::{
+    Call, Leveled, ONE, alter_keyspace, delete, get, in_mode, new_keyspace, put, replicated,
+};
+use crate::tasks::holds_by;
 
 const REBUILD_AFTER: Duration = Duration::from_secs(8);
 const DETECTION_TIME: Duration = Duration::from_secs(2);
@@ -26,18 +28,9 @@ const MODES: [(&str, &str); 3] = [
     ("eventual", "eventual:quorum,strict"),
 ];
 
-fn deadline() -> Instant {
-    Instant::now() + TIMEOUT
-}
-
 /// Up to five nodes that can join, stop and restart.
 struct Cluster {
-    settings: NodeSettings,
-    network: SimulatedNetwork,
-    clock: SimulatedClock,
-    disks: [SimDisk; 5],
-    processes: [Option<(Process, watch::Sender<()>)>; 5],
-    starts: u64,
+    nodes: quorate_simulate::Cluster,
 }
 
 impl Cluster {
@@ -45,81 +38,53 @@ impl Cluster {
     async fn bootstrap(nodes: usize) -> Cluster {
         seed_thread(Some(1));
         let settings = NodeSettings {
-            nodes,
-            has_regions: false,
-            seed: 1,
-            segment_bytes: 1 << 20,
             memory_bytes: 64 << 20,
             flush_interval: Duration::from_secs(1),
-            purge_entries: 400,
-            kept_entries: 100,
-            followed_events_max: None,
-            range_max_bytes: None,
             rebuild_after: Some(REBUILD_AFTER),
             eventual: EventualOptions {
                 // Only fills and handoffs may bring a write to another node.
                 hinted_handoff: false,
                 ..EventualOptions::default()
             },
-            limits: Limits::default(),
+            ..NodeSettings::new(nodes, 1)
         };
-        let mut cluster = Cluster {
-            settings,
-            network: SimulatedNetwork::new(1),
-            clock: SimulatedClock::new(EPOCH),
-            disks: std::array::from_fn(|_| SimDisk::new()),
-            processes: Default::default(),
-            starts: 0,
+        let cluster = Cluster {
+            nodes: quorate_simulate::Cluster::new(settings, 5, Duration::ZERO),
         };
         for at in 0..nodes {
             cluster.start(at).await;
         }
         sleep(DETECTION_TIME * 2).await;
         for (mode, level) in MODES {
-            let options = Some(v1::KeyspaceOptions {
-                mode: mode.to_owned(),
-                ..Default::default()
-            });
-            let request = v1::CreateKeyspaceRequest {
-                name: mode.to_owned(),
-                options,
-                ..Default::default()
-            };
-            cluster
-                .any()
-                .gateway
-                .boxed()
-                .create_keyspace(request, deadline())
-                .await
-                .unwrap();
+            let request = new_keyspace(mode, in_mode(mode));
+            cluster.nodes.create_keyspace(request).await.unwrap();
             sleep(DETECTION_TIME).await;
             write(cluster.any(), mode, "first", level).await;
         }
         cluster
     }
 
-    async fn start(&mut self, at: usize) {
-        self.starts += 1;
-        let (alive, signal) = watch::channel(());
-        let (disk, clock) = (self.disks[at].clone(), self.clock.clone());
-        let process = self
-            .settings
-            .start(at, self.starts, disk, clock, &self.network, signal);
-        self.processes[at] = Some((process.await.unwrap(), alive));
+    async fn start(&self, at: usize) {
+        self.nodes.start(at).await.unwrap().unwrap();
     }
 
-    fn stop(&mut self, at: usize) {
-        self.network.crash(node_id(at));
-        self.disks[at] = self.disks[at].power_cut(self.starts);
-        self.processes[at].take().unwrap().0.stop();
+    fn stop(&self, at: usize) {
+        self.nodes.cut_power(at, at as u64);
     }
 
     fn node(&self, at: usize) -> Process {
-        self.processes[at].as_ref().unwrap().0.clone()
+        self.nodes.process(at).unwrap()
     }
 
     fn any(&self) -> Process {
-        self.processes.iter().flatten().next().unwrap().0.clone()
+        self.nodes.processes().next().unwrap()
+    }
+
+    async fn set_replication(&self, keyspace: &str, replication: u32) {
+        let request = alter_keyspace(keyspace, replicated(replication));
+        let gateway = self.any().gateway;
+        let altered = gateway.boxed().alter_keyspace(request, deadline());
+        altered.await.unwrap();
     }
 
     async fn await_caught_up(&self, at: usize) {
@@ -140,14 +105,10 @@ impl Cluster {
     }
 
     async fn has(&self, keyspace: &str, key: &str, level: &str) -> bool {
-        let request = at_level(Request::Get(get(keyspace, key)), level);
-        match self.any().serve(request, TIMEOUT).await {
-            Some(Ok(Response::Get(response))) => response.found,
-            other => panic!("{key} in {keyspace}: {other:?}"),
-        }
+        call(self.any(), get(keyspace, key).at(level)).await.found
     }
 
-    async fn assert_survives_loss_of(&mut self, at: usize) {
+    async fn assert_survives_loss_of(&self, at: usize) {
         self.stop(at);
         sleep(DETECTION_TIME).await;
         for (mode, level) in MODES {
@@ -164,16 +125,21 @@ impl Cluster {
     }
 }
 
-async fn write(mut node: Process, keyspace: &str, key: &str, level: &str) {
-    let request = at_level(put(keyspace, key, "value"), level);
-    let written = node.serve(request, TIMEOUT).await.unwrap();
-    assert!(written.is_ok(), "{key} in {keyspace}: {written:?}");
+/// Sends a request that must succeed.
+async fn call<C: Call + Debug>(mut node: Process, request: C) -> C::Response {
+    let description = format!("{request:?}");
+    let served = node.serve(request.untyped(), TIMEOUT).await.unwrap();
+    C::typed(served.expect(&description))
+}
+
+async fn write(node: Process, keyspace: &str, key: &str, level: &str) {
+    call(node, put(keyspace, key, "value").at(level)).await;
 }
 
 #[test]
 fn grown_cluster_survives_its_first_node() {
     run_simulated(async {
-        let mut cluster = Cluster::bootstrap(1).await;
+        let cluster = Cluster::bootstrap(1).await;
         for at in [1, 2] {
             cluster.start(at).await;
             cluster.await_caught_up(at).await;
@@ -189,22 +155,7 @@ fn every_mode_serves_its_writes_while_it_is_resized() {
         for (mode, level) in MODES {
             let mut keys = vec!["first".to_owned()];
             for replication in [1, 5, 2] {
-                let options = Some(v1::KeyspaceOptions {
-                    replication,
-                    ..Default::default()
-                });
-                let request = v1::AlterKeyspaceRequest {
-                    name: mode.to_owned(),
-                    options,
-                    ..Default::default()
-                };
-                cluster
-                    .any()
-                    .gateway
-                    .boxed()
-                    .alter_keyspace(request, deadline())
-                    .await
-                    .unwrap();
+                cluster.set_replication(mode, replication).await;
                 let range =
                     || cluster.any().raft.catalog().keyspace(mode).unwrap().ranges[0].clone();
                 let until = deadline();
@@ -229,28 +180,13 @@ fn every_mode_serves_its_writes_while_it_is_resized() {
 #[test]
 fn range_that_has_just_grown_to_four_replicas_tolerates_a_failure() {
     run_simulated(async {
-        let mut cluster = Cluster::bootstrap(4).await;
+        let cluster = Cluster::bootstrap(4).await;
         let (node, (mode, level)) = (cluster.any(), MODES[2]);
-        let request = v1::AlterKeyspaceRequest {
-            name: mode.to_owned(),
-            options: Some(v1::KeyspaceOptions {
-                replication: 4,
-                ..Default::default()
-            }),
-            ..Default::default()
-        };
-        node.gateway
-            .boxed()
-            .alter_keyspace(request, deadline())
-            .await
-            .unwrap();
+        cluster.set_replication(mode, 4).await;
         let range = || node.raft.catalog().keyspace(mode).unwrap().ranges[0].clone();
-        let until = deadline();
-        while !range().moves.is_growing {
-            assert!(Instant::now() < until, "{:?}", range());
-            sleep(Duration::from_millis(1)).await;
-        }
-        cluster.stop(range().replicas[0].0 as usize - 1);
+        let is_growing = holds_by(deadline(), 1, async || range().moves.is_growing).await;
+        assert!(is_growing, "{:?}", range());
+        cluster.stop(node_index(range().replicas[0]));
         sleep(REBUILD_AFTER - DETECTION_TIME).await;
         assert!(cluster.has(mode, "first", level).await);
     });
@@ -265,14 +201,13 @@ fn dead_node_is_rebuilt_and_its_own_writes_return_with_it() {
         ("eventual", true),
     ] {
         run_simulated(async {
-            let mut cluster = Cluster::bootstrap(4).await;
+            let cluster = Cluster::bootstrap(4).await;
             let dead = cluster.any().raft.catalog().keyspace(mode).unwrap().ranges[0].replicas[0];
-            let (at, level) = (dead.0 as usize - 1, "eventual:all");
-            let others = Vec::from_iter((0..4).map(node_id).filter(|it| *it != dead));
-            cluster.network.partition(&[dead], &others);
+            let (at, level) = (node_index(dead), "eventual:all");
+            cluster.nodes.isolate(at);
             write(cluster.node(at), mode, "only-here", "eventual:one").await;
             cluster.stop(at);
-            cluster.network.heal();
+            cluster.nodes.network.heal();
             sleep(REBUILD_AFTER - DETECTION_TIME).await;
             let before = cluster.any().raft.redundancy();
             assert!(
@@ -282,18 +217,7 @@ fn dead_node_is_rebuilt_and_its_own_writes_return_with_it() {
             cluster.await_repaired().await;
             assert!(!cluster.has(mode, "only-here", level).await);
             write(cluster.any(), mode, "meanwhile", level).await;
-            let delete = v1::DeleteRequest {
-                keyspace: mode.to_owned(),
-                key: "first".into(),
-                consistency: super::world::level(level),
-                ..Default::default()
-            };
-            cluster
-                .any()
-                .serve(Request::Delete(delete), TIMEOUT)
-                .await
-                .unwrap()
-                .unwrap();
+            call(cluster.any(), delete(mode, "first").at(level)).await;
             let split = v1::SplitRangeRequest {
                 keyspace: mode.to_owned(),
                 key: "n".into(),
@@ -332,24 +256,11 @@ fn dead_node_is_rebuilt_and_its_own_writes_return_with_it() {
 #[test]
 fn delete_of_a_committed_value_is_replayed_from_its_only_copy() {
     run_simulated(async {
-        let mut cluster = Cluster::bootstrap(3).await;
-        cluster
-            .network
-            .partition(&[node_id(0)], &[node_id(1), node_id(2)]);
-        let delete = Request::Delete(v1::DeleteRequest {
-            keyspace: "mixed".to_owned(),
-            key: "first".into(),
-            consistency: super::world::level("eventual:one"),
-            ..Default::default()
-        });
-        cluster
-            .node(0)
-            .serve(delete, TIMEOUT)
-            .await
-            .unwrap()
-            .unwrap();
+        let cluster = Cluster::bootstrap(3).await;
+        cluster.nodes.isolate(0);
+        call(cluster.node(0), delete("mixed", "first").at(ONE)).await;
         cluster.stop(0);
-        cluster.network.heal();
+        cluster.nodes.network.heal();
         cluster.start(0).await;
         sleep(DETECTION_TIME * 5).await;
         assert!(!cluster.has("mixed", "first", "linearizable").await);
@@ -359,7 +270,7 @@ fn delete_of_a_committed_value_is_replayed_from_its_only_copy() {
 #[test]
 fn lost_node_is_removed_without_a_spare() {
     run_simulated(async {
-        let mut cluster = Cluster::bootstrap(4).await;
+        let cluster = Cluster::bootstrap(4).await;
         cluster.stop(0);
         let (gateway, until) = (cluster.any().gateway, deadline());
         let remove = async |node, force| {
@@ -388,7 +299,7 @@ fn lost_node_is_removed_without_a_spare() {
 #[test]
 fn node_that_was_declared_dead_can_still_be_replaced() {
     run_simulated(async {
-        let mut cluster = Cluster::bootstrap(3).await;
+        let cluster = Cluster::bootstrap(3).await;
         cluster.stop(2);
         sleep(REBUILD_AFTER + DETECTION_TIME).await;
         cluster.start(3).await;
@@ -409,11 +320,11 @@ fn node_that_was_declared_dead_can_still_be_replaced() {
 #[test]
 fn node_with_a_new_disk_is_caught_up_only_once_it_votes() {
     run_simulated(async {
-        let mut cluster = Cluster::bootstrap(3).await;
+        let cluster = Cluster::bootstrap(3).await;
         // A promotion needs this node, and so takes much longer than the copy.
-        cluster.disks[2].set_sync_latency(Duration::from_millis(200));
-        cluster.stop(1);
-        cluster.disks[1] = SimDisk::new();
+        let slow_disk = cluster.nodes.disk(2);
+        slow_disk.set_sync_latency(Duration::from_millis(200));
+        cluster.nodes.stop(1, |_| SimDisk::new());
         cluster.start(1).await;
         cluster.await_caught_up(1).await;
         cluster.assert_survives_loss_of(2).await;
@@ -425,23 +336,34 @@ fn missed_writes_are_sent_once() {
     const WRITES: usize = 60;
     const VALUE_BYTES: usize = 100 << 10;
     run_simulated(async {
-        let mut cluster = Cluster::bootstrap(3).await;
-        cluster.settings.eventual = EventualOptions {
-            background_bytes_per_second: 1 << 20,
-            ..EventualOptions::default()
+        let cluster = Cluster::bootstrap(3).await;
+        let with_hints = |options: &mut NodeOptions| {
+            options.eventual.hinted_handoff = true;
+            options.eventual.background_bytes_per_second = 1 << 20;
+        };
+        let restart = async |at| {
+            cluster
+                .nodes
+                .start_with(at, with_hints)
+                .await
+                .unwrap()
+                .unwrap()
         };
         cluster.stop(0);
-        cluster.start(0).await;
+        restart(0).await;
         let received = Arc::new(AtomicUsize::new(0));
         let counter = received.clone();
-        cluster.network.watch(move |_, to, _, envelope, event| {
-            if to == node_id(2) && matches!(event, DeliveryEvent::Delivered) {
-                counter.fetch_add(
-                    envelope.body.as_ref().map_or(0, |it| it.encoded_len()),
-                    Ordering::Relaxed,
-                );
-            }
-        });
+        cluster
+            .nodes
+            .network
+            .watch(move |_, to, _, envelope, event| {
+                if to == node_id(2) && matches!(event, DeliveryEvent::Delivered) {
+                    counter.fetch_add(
+                        envelope.body.as_ref().map_or(0, |it| it.encoded_len()),
+                        Ordering::Relaxed,
+                    );
+                }
+            });
         for (mode, level) in [
             ("mixed", "eventual:quorum"),
             ("mixed", "eventual:one"),
@@ -450,20 +372,12 @@ fn missed_writes_are_sent_once() {
             cluster.stop(2);
             sleep(DETECTION_TIME).await;
             for key in 0..WRITES {
-                let request = at_level(
-                    put(mode, &format!("{level}/{key}"), &"v".repeat(VALUE_BYTES)),
-                    level,
-                );
-                cluster
-                    .node(0)
-                    .serve(request, TIMEOUT)
-                    .await
-                    .unwrap()
-                    .unwrap();
+                let request = put(mode, &format!("{level}/{key}"), &"v".repeat(VALUE_BYTES));
+                call(cluster.node(0), request.at(level)).await;
             }
             sleep(DETECTION_TIME * 5).await;
             received.store(0, Ordering::Relaxed);
-            cluster.start(2).await;
+            restart(2).await;
             sleep(TIMEOUT / 2).await;
             let percent = 100 * received.load(Ordering::Relaxed) / (WRITES * VALUE_BYTES);
             assert!(

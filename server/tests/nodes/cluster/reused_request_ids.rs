@@ -1,62 +1,43 @@
 //! A request ID that is reused for a different write is rejected; a retry never is.
 
 use quorate_cluster::version::{CLUSTER_VERSION, REGIONS_VERSION};
-use quorate_proto::v1::{self, operation, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1::{self, pipeline_response::Response};
+use quorate_types::causal::Update;
 use quorate_types::{Effect, Reason};
 
 use crate::cluster::merges::merge;
 use crate::cluster::splits::{KEYSPACE, await_settled, split};
 use crate::cluster::upgrades::set_cluster_version;
-use crate::cluster::world::{TestCluster, at_level, eventually, put, strong, with_cluster};
+use crate::cluster::world::{TestCluster, eventually, with_cluster};
+use crate::requests::{
+    Call, LINEARIZABLE, Leveled, ONE, Retryable, batch, lease_grant, mixed, op_put, put, strong,
+    txn, update,
+};
 
 /// Creates the keyspace in a cluster at the current version.
 async fn prepare(world: &TestCluster, options: v1::KeyspaceOptions) {
-    eventually("the cluster is at the current version", || {
-        let mut nodes = world.nodes.iter();
-        nodes.all(|node| node.catalog().cluster_version() == CLUSTER_VERSION)
-    })
-    .await;
+    world.await_current_version().await;
     world.create(KEYSPACE, options).await;
 }
 
-fn id(world: &TestCluster, sequence: u64) -> v1::RequestId {
-    v1::RequestId {
-        client: 7,
-        sequence,
-        first_tried: world.nodes[0].now().0,
-        retry_age_us: None,
-    }
-}
-
-fn put_as(id: v1::RequestId, key: &str, value: &str) -> Request {
-    let Request::Put(mut request) = put(KEYSPACE, key, value) else {
-        unreachable!()
-    };
-    request.request_id = Some(id);
-    Request::Put(request)
+fn put_as(id: v1::RequestId, key: &str, value: &str) -> v1::PutRequest {
+    put(KEYSPACE, key, value).with_id(id)
 }
 
 /// Puts of one value to a key on each side of "m".
 fn two_puts(value: &'static str) -> Vec<v1::Operation> {
-    let put = |key: &'static str| v1::Operation {
-        operation: Some(operation::Operation::Put(operation::Put {
-            key: key.into(),
-            value: value.into(),
-            ..operation::Put::default()
-        })),
-    };
-    vec![put("a"), put("x")]
+    vec![op_put("a", value), op_put("x", value)]
 }
 
-async fn assert_rejected(world: &TestCluster, node: usize, request: Request) {
-    let error = world.request(node, request).await.unwrap_err();
+async fn assert_rejected(world: &TestCluster, node: usize, request: impl Call) {
+    let error = world.request(node, request.untyped()).await.unwrap_err();
     let expected = (Some(Reason::RequestIdReused), Effect::None);
     assert_eq!((error.reason(), error.effect()), expected, "{error}");
     assert!(error.to_string().contains("create a new client"), "{error}");
 }
 
-async fn assert_replayed(world: &TestCluster, node: usize, request: Request) {
-    let receipt = match world.request(node, request).await.unwrap() {
+async fn assert_replayed(world: &TestCluster, node: usize, request: impl Call) {
+    let receipt = match world.call(node, request.untyped()).await {
         Response::Put(response) => response.receipt,
         Response::Update(response) => response.receipt,
         Response::Txn(response) => response.receipt,
@@ -74,14 +55,14 @@ async fn assert_replayed(world: &TestCluster, node: usize, request: Request) {
 fn a_different_put_is_rejected_and_a_retry_is_replayed_through_every_node() {
     with_cluster(1, async |world| {
         prepare(&world, strong("ordered")).await;
-        let first = id(&world, 1);
-        world.request(0, put_as(first, "a", "first")).await.unwrap();
+        let first = world.request_id(7, 1);
+        world.call(0, put_as(first, "a", "first")).await;
         for node in 0..world.nodes.len() {
             assert_rejected(&world, node, put_as(first, "a", "second")).await;
             assert_rejected(&world, node, put_as(first, "b", "first")).await;
             // Neither the time nor the level is part of the digest.
-            let retry = put_as(id(&world, 1), "a", "first");
-            assert_replayed(&world, node, at_level(retry, "linearizable")).await;
+            let retry = put_as(world.request_id(7, 1), "a", "first");
+            assert_replayed(&world, node, retry.at(LINEARIZABLE)).await;
         }
         assert_eq!(world.value(0, KEYSPACE, "a").await.unwrap(), "first");
         assert_eq!(world.value(0, KEYSPACE, "b").await, None);
@@ -92,22 +73,8 @@ fn a_different_put_is_rejected_and_a_retry_is_replayed_through_every_node() {
 fn batches_and_transactions_keep_their_digests_across_splits_and_merges() {
     with_cluster(2, async |world| {
         prepare(&world, strong("ordered")).await;
-        let batch = |id, value| {
-            Request::Batch(v1::BatchRequest {
-                keyspace: KEYSPACE.to_owned(),
-                operations: two_puts(value),
-                request_id: Some(id),
-                ..v1::BatchRequest::default()
-            })
-        };
-        let txn = |id, value| {
-            Request::Txn(v1::TxnRequest {
-                keyspace: KEYSPACE.to_owned(),
-                then: two_puts(value),
-                request_id: Some(id),
-                ..v1::TxnRequest::default()
-            })
-        };
+        let batch = |id, value| batch(KEYSPACE, two_puts(value)).with_id(id);
+        let txn = |id, value| txn(KEYSPACE, two_puts(value)).with_id(id);
         let mut sent = Vec::new();
         for phase in 0..3 {
             if phase == 1 {
@@ -116,9 +83,12 @@ fn batches_and_transactions_keep_their_digests_across_splits_and_merges() {
                 merge(&world, "m").await;
             }
             await_settled(&world).await;
-            let (batch_id, txn_id) = (id(&world, 2 * phase + 1), id(&world, 2 * phase + 2));
-            world.request(0, batch(batch_id, "first")).await.unwrap();
-            world.request(0, txn(txn_id, "first")).await.unwrap();
+            let (batch_id, txn_id) = (
+                world.request_id(7, 2 * phase + 1),
+                world.request_id(7, 2 * phase + 2),
+            );
+            world.call(0, batch(batch_id, "first")).await;
+            world.call(0, txn(txn_id, "first")).await;
             sent.push((batch_id, txn_id));
             for node in 0..world.nodes.len() {
                 for (batch_id, txn_id) in &sent {
@@ -143,18 +113,11 @@ fn batches_and_transactions_keep_their_digests_across_splits_and_merges() {
 fn identical_lease_grants_of_two_processes_do_not_share_a_lease() {
     with_cluster(3, async |world| {
         prepare(&world, strong("ordered")).await;
-        let grant = |id| {
-            Request::LeaseGrant(v1::LeaseGrantRequest {
-                keyspace: KEYSPACE.to_owned(),
-                id: 0,
-                ttl_ms: 60_000,
-                request_id: Some(id),
-            })
-        };
-        let first = id(&world, 1);
+        let grant = |id| lease_grant(KEYSPACE, 0, 60_000).with_id(id);
+        let first = world.request_id(7, 1);
         let mut second = first;
         second.first_tried += 1;
-        world.request(0, grant(first)).await.unwrap();
+        world.call(0, grant(first)).await;
         for node in 0..world.nodes.len() {
             assert_rejected(&world, node, grant(second)).await;
             assert_replayed(&world, node, grant(first)).await;
@@ -167,9 +130,9 @@ fn the_eventual_coordinator_rejects_a_different_put() {
     with_cluster(4, async |world| {
         prepare(&world, v1::KeyspaceOptions::default()).await;
         let node = world.leader(KEYSPACE, "a").await;
-        let first = id(&world, 1);
-        let put = |key, value| at_level(put_as(first, key, value), "eventual:one");
-        world.request(node, put("a", "first")).await.unwrap();
+        let first = world.request_id(7, 1);
+        let put = |key, value| put_as(first, key, value).at(ONE);
+        world.call(node, put("a", "first")).await;
         assert_rejected(&world, node, put("a", "second")).await;
         assert_rejected(&world, node, put("b", "first")).await;
         assert_replayed(&world, node, put("a", "first")).await;
@@ -179,28 +142,14 @@ fn the_eventual_coordinator_rejects_a_different_put() {
 #[test]
 fn an_identical_increment_of_another_process_is_not_taken_for_a_retry() {
     with_cluster(5, async |world| {
-        let counters = v1::KeyspaceOptions {
-            mode: "mixed".to_owned(),
-            conflict: "counter".to_owned(),
-            ..v1::KeyspaceOptions::default()
-        };
+        let counters = mixed("counter");
         prepare(&world, counters).await;
         let node = world.leader(KEYSPACE, "hits").await;
-        let increment = |id| {
-            Request::Update(v1::UpdateRequest {
-                keyspace: KEYSPACE.to_owned(),
-                key: "hits".into(),
-                change: Some(v1::Change {
-                    change: Some(v1::change::Change::Increment(1)),
-                }),
-                request_id: Some(id),
-                ..v1::UpdateRequest::default()
-            })
-        };
-        let first = id(&world, 1);
+        let increment = |id| update(KEYSPACE, "hits", Update::Increment(1)).with_id(id);
+        let first = world.request_id(7, 1);
         let mut second = first;
         second.first_tried += 1;
-        world.request(node, increment(first)).await.unwrap();
+        world.call(node, increment(first)).await;
         assert_rejected(&world, node, increment(second)).await;
         assert_replayed(&world, node, increment(first)).await;
     });
@@ -216,8 +165,8 @@ fn digests_are_not_used_before_the_upgrade_is_finished() {
             world.nodes[0].catalog().cluster_version() < CLUSTER_VERSION
         })
         .await;
-        let first = id(&world, 1);
-        world.request(0, put_as(first, "a", "first")).await.unwrap();
+        let first = world.request_id(7, 1);
+        world.call(0, put_as(first, "a", "first")).await;
         assert_replayed(&world, 0, put_as(first, "a", "second")).await;
     });
 }

@@ -10,15 +10,14 @@ use quorate_types::{NodeId, RangeId};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::upgrades::set_cluster_version;
-use crate::cluster::world::{TIMEOUT, TestCluster, eventually, run_simulated};
+use crate::cluster::world::{TIMEOUT, TestCluster, deadline, eventually, run_simulated};
 
 /// Long enough for failures to be detected and gauges to be updated.
 const SETTLE: Duration = Duration::from_secs(5);
 
-async fn start(seed: u64, nodes: u64) -> TestCluster {
+async fn start(seed: u64, nodes: usize) -> TestCluster {
     let world = TestCluster::with_nodes(seed, Limits::default(), nodes).await;
-    let is_raised = || world.nodes[0].catalog().cluster_version() == CLUSTER_VERSION;
-    eventually("the version is raised", is_raised).await;
+    world.await_current_version().await;
     world
 }
 
@@ -76,12 +75,7 @@ fn five_nodes_scale_down_to_three_upgrade_and_scale_up() {
             .partition(&[1, 2].map(NodeId), &[3, 4, 5].map(NodeId));
         sleep(SETTLE).await;
         set_cluster_version(&world, REGIONS_VERSION).await;
-        let finish = async || {
-            world.gateways[0]
-                .admin()
-                .finish_upgrade(Instant::now() + TIMEOUT)
-                .await
-        };
+        let finish = async || world.gateways[0].admin().finish_upgrade(deadline()).await;
         let refused = finish().await.unwrap_err().to_string();
         assert!(refused.contains("node 3 is unreachable"), "{refused}");
         world.network.heal();

@@ -1,47 +1,40 @@
 //! Scans: paging, both directions, hash partitions, snapshots, history and prefix deletes.
 
 use bytes::Bytes;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1;
 use quorate_types::Reason;
 
-use crate::cluster::world::{TestCluster, get, hashed, level, with_cluster};
-
-fn scan(keyspace: &str, prefix: &'static str) -> v1::ScanRequest {
-    v1::ScanRequest {
-        keyspace: keyspace.to_owned(),
-        prefix: prefix.into(),
-        ..Default::default()
-    }
-}
+use crate::cluster::eventual_prefixes::delete_prefix;
+use crate::cluster::world::{TestCluster, with_cluster};
+use crate::requests::{
+    LINEARIZABLE, Leveled, delete, get, hashed, history, op_put, scan, text, txn,
+};
 
 /// All rows of a scan, page by page, each page through another node.
 async fn scan_all(world: &TestCluster, request: v1::ScanRequest) -> (Vec<v1::KeyValue>, usize) {
+    scan_all_at(world, |page| page % world.nodes.len(), request).await
+}
+
+/// All rows of a scan and the number of its pages. `node_for` chooses the node for each page.
+pub async fn scan_all_at(
+    world: &TestCluster,
+    node_for: impl Fn(usize) -> usize,
+    mut request: v1::ScanRequest,
+) -> (Vec<v1::KeyValue>, usize) {
     let mut entries = Vec::new();
-    let mut page_token = Bytes::new();
-    for page in 0.. {
-        let request = v1::ScanRequest {
-            page_token,
-            ..request.clone()
-        };
-        let response = world
-            .scan(page % world.gateways.len(), request)
-            .await
-            .unwrap();
+    for page in 0..=1000 {
+        let response = world.call(node_for(page), request.clone()).await;
         entries.extend(response.entries);
         if response.next_page_token.is_empty() {
             return (entries, page + 1);
         }
-        page_token = response.next_page_token;
-        assert!(page < 1000, "the scan never ended");
+        request.page_token = response.next_page_token;
     }
-    unreachable!()
+    panic!("the scan never ended");
 }
 
 fn keys(entries: &[v1::KeyValue]) -> Vec<String> {
-    entries
-        .iter()
-        .map(|entry| String::from_utf8(entry.key.to_vec()).unwrap())
-        .collect()
+    entries.iter().map(|entry| text(&entry.key)).collect()
 }
 
 async fn fill(world: &TestCluster, keyspace: &str) -> Vec<String> {
@@ -128,7 +121,7 @@ fn all_pages_belong_to_one_snapshot() {
                 limit: 10,
                 ..scan(keyspace, "k")
             };
-            let first = world.scan(0, request.clone()).await.unwrap();
+            let first = world.call(0, request.clone()).await;
             for key in &expected {
                 world.put(1, keyspace, key, "changed").await;
             }
@@ -140,7 +133,7 @@ fn all_pages_belong_to_one_snapshot() {
                     page_token,
                     ..request.clone()
                 };
-                let page = world.scan(3, request).await.unwrap();
+                let page = world.call(3, request).await;
                 assert_eq!(page.at_revision, first.at_revision);
                 rows.extend(page.entries);
                 page_token = page.next_page_token;
@@ -158,7 +151,7 @@ fn all_pages_belong_to_one_snapshot() {
                 at_revision,
                 ..get(keyspace, "k00")
             };
-            assert_eq!(world.get(2, old).await.entry.unwrap().value, "value 0");
+            assert_eq!(world.call(2, old).await.entry.unwrap().value, "value 0");
             assert_eq!(
                 scan_all(&world, scan(keyspace, "k")).await.0.len(),
                 expected.len() + 1
@@ -174,11 +167,8 @@ fn every_strong_level_scans_many_ranges() {
         let expected = fill(&world, "spread").await;
         for name in ["bounded:5000", "stale", "linearizable"] {
             for node in 0..4 {
-                let request = v1::ScanRequest {
-                    consistency: level(name),
-                    ..scan("spread", "k")
-                };
-                let page = world.scan(node, request).await.unwrap();
+                let request = scan("spread", "k").at(name);
+                let page = world.call(node, request).await;
                 // Stale and bounded scans may miss the latest writes, but keep the order.
                 let seen = keys(&page.entries);
                 assert!(expected.ends_with(&seen) || seen.iter().all(|key| expected.contains(key)));
@@ -195,17 +185,16 @@ fn invalid_page_tokens_and_revisions_are_rejected() {
     with_cluster(15, |world| async move {
         fill(&world, "default").await;
         let first = world
-            .scan(
+            .call(
                 0,
                 v1::ScanRequest {
                     limit: 5,
                     ..scan("default", "k")
                 },
             )
-            .await
-            .unwrap();
+            .await;
         let check = async |request: v1::ScanRequest, reason: Reason| {
-            let error = world.scan(1, request).await.unwrap_err();
+            let error = world.request(1, request).await.unwrap_err();
             assert_eq!(error.reason(), Some(reason), "{error}");
         };
         let page_token = first.next_page_token;
@@ -246,7 +235,7 @@ fn invalid_page_tokens_and_revisions_are_rejected() {
             limit: 100,
             ..scan("default", "k")
         };
-        assert_eq!(world.scan(2, wider).await.unwrap().entries.len(), 35);
+        assert_eq!(world.call(2, wider).await.entries.len(), 35);
     });
 }
 
@@ -265,14 +254,14 @@ fn a_scan_of_an_idle_range_outlasts_the_next_write() {
             limit: 5,
             ..scan("idle", "k")
         };
-        paged.page_token = world.scan(0, paged.clone()).await.unwrap().next_page_token;
+        paged.page_token = world.call(0, paged.clone()).await.next_page_token;
         world.put(1, "idle", "k05", "later").await;
         sleep_secs(10).await;
-        let second = world.scan(2, paged.clone()).await.unwrap();
+        let second = world.call(2, paged.clone()).await;
         assert_eq!(second.entries[0].value, "value 5");
         // The scan does not extend the history retention.
         sleep_secs(15).await;
-        let error = world.scan(2, paged).await.unwrap_err();
+        let error = world.request(2, paged).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::RevisionCollected), "{error}");
     });
 }
@@ -297,7 +286,7 @@ fn without_history_there_is_one_page_of_one_range() {
         let expected = fill(&world, "plain").await;
         fill(&world, "spread").await;
         assert_eq!(
-            keys(&world.scan(1, scan("plain", "k")).await.unwrap().entries),
+            keys(&world.call(1, scan("plain", "k")).await.entries),
             expected
         );
         let paged = v1::ScanRequest {
@@ -305,33 +294,12 @@ fn without_history_there_is_one_page_of_one_range() {
             ..scan("plain", "k")
         };
         for refused in [paged.clone(), scan("spread", "k")] {
-            let error = world.scan(1, refused).await.unwrap_err();
+            let error = world.request(1, refused).await.unwrap_err();
             assert_eq!(error.reason(), Some(Reason::RevisionCollected), "{error}");
         }
-        let stale = v1::ScanRequest {
-            consistency: level("stale"),
-            ..paged
-        };
-        let mut seen = 0;
-        let mut page_token = Bytes::new();
-        loop {
-            let page = world
-                .scan(
-                    2,
-                    v1::ScanRequest {
-                        page_token,
-                        ..stale.clone()
-                    },
-                )
-                .await
-                .unwrap();
-            seen += page.entries.len();
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                break;
-            }
-        }
-        assert!(seen <= expected.len());
+        let stale = paged.at("stale");
+        let (seen, _) = scan_all_at(&world, |_| 2, stale).await;
+        assert!(seen.len() <= expected.len());
     });
 }
 
@@ -340,26 +308,12 @@ fn history_lists_the_versions_of_a_key() {
     with_cluster(17, |world| async move {
         let first = world.put(0, "default", "k", "one").await.revision;
         world.put(1, "default", "k", "two").await;
-        let delete = v1::DeleteRequest {
-            keyspace: "default".to_owned(),
-            key: "k".into(),
-            ..Default::default()
-        };
-        world.request(2, Request::Delete(delete)).await.unwrap();
+        let delete = delete("default", "k");
+        world.call(2, delete).await;
         world.put(3, "default", "k", "three").await;
         for node in 0..4 {
-            let request = v1::HistoryRequest {
-                keyspace: "default".to_owned(),
-                key: "k".into(),
-                ..Default::default()
-            };
-            let Response::History(history) = world
-                .request(node, Request::History(request))
-                .await
-                .unwrap()
-            else {
-                panic!("unexpected response");
-            };
+            let request = history("default", "k");
+            let history = world.call(node, request).await;
             let versions: Vec<_> = history
                 .entries
                 .iter()
@@ -384,30 +338,7 @@ fn a_prefix_delete_is_paged() {
         world.create("spread", hashed(20)).await;
         for keyspace in ["default", "spread"] {
             fill(&world, keyspace).await;
-            let mut page_token = Bytes::new();
-            let mut deleted = 0;
-            for step in 0.. {
-                let request = v1::DeleteRequest {
-                    keyspace: keyspace.to_owned(),
-                    key: "k".into(),
-                    prefix: true,
-                    page_token,
-                    ..Default::default()
-                };
-                let Response::Delete(done) = world
-                    .request(step % 4, Request::Delete(request))
-                    .await
-                    .unwrap()
-                else {
-                    panic!("unexpected response");
-                };
-                deleted += done.deleted;
-                page_token = done.next_page_token;
-                if page_token.is_empty() {
-                    break;
-                }
-            }
-            assert_eq!(deleted, 40);
+            assert_eq!(delete_prefix(&world, keyspace, "k", LINEARIZABLE).await, 40);
             assert_eq!(
                 keys(&scan_all(&world, scan(keyspace, "")).await.0),
                 ["other"]
@@ -427,14 +358,9 @@ fn a_scan_continues_past_thousands_of_invisible_keys() {
         world.create("gap", options).await;
         let at_revision = world.put(0, "gap", "z", "last").await.revision;
         for batch in 0..45 {
-            let puts =
-                (0..100).map(|key| crate::cluster::keys::op_put(&format!("k{batch}/{key}"), ""));
-            let request = v1::TxnRequest {
-                keyspace: "gap".to_owned(),
-                then: puts.collect(),
-                ..v1::TxnRequest::default()
-            };
-            crate::cluster::transactions::txn(&world, 0, request).await;
+            let puts = (0..100).map(|key| op_put(&format!("k{batch}/{key}"), ""));
+            let request = txn("gap", puts.collect());
+            world.call(0, request).await;
         }
         let request = v1::ScanRequest {
             at_revision,

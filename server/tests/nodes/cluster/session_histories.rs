@@ -11,10 +11,10 @@ use quorate_types::Effect;
 use tonic::Code;
 
 use crate::cluster::merges::merge;
-use crate::cluster::mixed_splits::mixed;
-use crate::cluster::session_splits::{CONVERGENCE, Client, committed, values};
+use crate::cluster::session_splits::{CONVERGENCE, Client, committed};
 use crate::cluster::splits::{KEYSPACE, await_settled, split};
 use crate::cluster::world::{TestCluster, eventually, with_cluster};
+use crate::requests::{mixed, sorted_values};
 
 const SESSIONS: usize = 3;
 /// Keys begin with one of these letters, and ranges are split at them.
@@ -115,7 +115,7 @@ impl History<'_> {
         };
         for (index, write) in self.writes.iter().enumerate() {
             if write.session == session && write.key == key {
-                self.assert_kept(index, &values(&got));
+                self.assert_kept(index, &sorted_values(&got));
             }
         }
         self.sessions[session].last_read = Some((key, got.receipt.unwrap().context));

@@ -6,16 +6,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_gateway::GatewayError;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1;
 use quorate_types::Reason;
 use quorate_types::limits::RANGE_ANCESTORS_MAX;
-use tokio::time::Instant;
 use tonic::Code;
 
 use crate::cluster::merges::merge;
-use crate::cluster::mixed_splits::mixed;
 use crate::cluster::splits::{KEYSPACE, await_settled, ranges, split};
-use crate::cluster::world::{TestCluster, eventually, get, level, with_cluster};
+use crate::cluster::world::{TestCluster, eventually, with_cluster};
+use crate::requests::{Causal, Leveled, NEW_SESSION, get, mixed, put, sorted_values, with_policy};
 
 /// Timeout of a request that may be refused.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,17 +34,14 @@ pub struct Client {
 impl Client {
     pub fn with_session() -> Client {
         Client {
-            token: Bytes::from_static(&[0]),
+            token: NEW_SESSION,
             ..Client::default()
         }
     }
 
-    fn consistency(&self, at: &str) -> Option<v1::Consistency> {
-        Some(v1::Consistency {
-            session_token: self.token.clone(),
-            best_available: self.best_available,
-            ..level(at).unwrap()
-        })
+    fn prepare<R: Leveled>(&self, request: R, at: &str) -> R {
+        let request = request.at(at).in_session(&self.token);
+        request.best_available(self.best_available)
     }
 
     pub async fn put_at(
@@ -56,17 +52,9 @@ impl Client {
         value: &str,
         at: &str,
     ) -> Result<v1::Receipt, GatewayError> {
-        let request = Request::Put(v1::PutRequest {
-            keyspace: KEYSPACE.to_owned(),
-            key: key.to_owned().into(),
-            value: value.to_owned().into(),
-            consistency: self.consistency(at),
-            context: self.context.take(),
-            ..v1::PutRequest::default()
-        });
-        let Response::Put(put) = world.request_with_timeout(node, TIMEOUT, request).await? else {
-            panic!("unexpected response");
-        };
+        let request = put(KEYSPACE, key, value).with_context(self.context.take());
+        let request = self.prepare(request, at);
+        let put = world.request_with_timeout(node, TIMEOUT, request).await?;
         let receipt = put.receipt.unwrap();
         self.token = receipt.session_token.clone();
         Ok(receipt)
@@ -89,28 +77,15 @@ impl Client {
         key: &str,
         at: &str,
     ) -> Result<v1::GetResponse, GatewayError> {
-        let request = Request::Get(v1::GetRequest {
-            consistency: self.consistency(at),
-            ..get(KEYSPACE, key)
-        });
-        let Response::Get(got) = world.request_with_timeout(node, TIMEOUT, request).await? else {
-            panic!("unexpected response");
-        };
+        let request = self.prepare(get(KEYSPACE, key), at);
+        let got = world.request_with_timeout(node, TIMEOUT, request).await?;
         self.token = got.receipt.as_ref().unwrap().session_token.clone();
         Ok(got)
     }
 }
 
-/// The value and the siblings of a response, sorted.
-pub fn values(got: &v1::GetResponse) -> Vec<String> {
-    let text = |entry: &v1::KeyValue| String::from_utf8(entry.value.to_vec()).unwrap();
-    let mut values: Vec<String> = got.entry.iter().chain(&got.siblings).map(text).collect();
-    values.sort();
-    values
-}
-
 pub async fn committed(world: &TestCluster, key: &str) -> Vec<String> {
-    values(&world.get(1, get(KEYSPACE, key)).await)
+    sorted_values(&world.call(1, get(KEYSPACE, key)).await)
 }
 
 async fn heal(world: &TestCluster) {
@@ -202,11 +177,11 @@ fn a_node_that_missed_a_split_reports_what_it_cannot_check() {
         for at in ["session", "stale", "eventual:one"] {
             assert_not_caught_up(session.get(&world, nodes.lagging, "a", at).await);
         }
-        let awaited = Request::AwaitConverged(v1::AwaitConvergedRequest {
+        let awaited = v1::AwaitConvergedRequest {
             keyspace: KEYSPACE.to_owned(),
             session_token: session.token.clone(),
             ..v1::AwaitConvergedRequest::default()
-        });
+        };
         let refused = world.request_with_timeout(nodes.lagging, TIMEOUT, awaited.clone());
         assert_not_caught_up(refused.await);
 
@@ -219,8 +194,8 @@ fn a_node_that_missed_a_split_reports_what_it_cannot_check() {
 
         session.best_available = false;
         let got = session.get(&world, nodes.lagging, "a", "session").await;
-        assert_eq!(values(&got.unwrap()), ["3"]);
-        world.request(nodes.lagging, awaited).await.unwrap();
+        assert_eq!(sorted_values(&got.unwrap()), ["3"]);
+        world.call(nodes.lagging, awaited).await;
     });
 }
 
@@ -236,7 +211,7 @@ fn a_token_of_one_parent_does_not_erase_writes_of_the_other_after_a_merge() {
         other.put(&world, nodes.current, "z", "z").await.unwrap();
         merge(&world, "m").await;
         await_settled(&world).await;
-        let stand_in = stand_in_of(&world, "z");
+        let stand_in = world.stand_in(KEYSPACE, "z");
         world.isolate(stand_in);
         tokio::time::sleep(CONVERGENCE).await;
         let written = session.put(&world, stand_in, "z", "session").await;
@@ -245,7 +220,7 @@ fn a_token_of_one_parent_does_not_erase_writes_of_the_other_after_a_merge() {
         assert_not_caught_up(written);
         session.put(&world, stand_in, "a", "again").await.unwrap();
         let got = session.get(&world, stand_in, "a", "linearizable").await;
-        assert_eq!(values(&got.unwrap()), ["again"]);
+        assert_eq!(sorted_values(&got.unwrap()), ["again"]);
     });
 }
 
@@ -267,7 +242,7 @@ fn a_session_outlives_the_lineage_that_the_catalog_records() {
         assert_not_caught_up(session.get(&world, nodes.current, "z", "session").await);
         heal(&world).await;
         let got = session.get(&world, nodes.current, "z", "linearizable");
-        assert_eq!(values(&got.await.unwrap()), ["s"]);
+        assert_eq!(sorted_values(&got.await.unwrap()), ["s"]);
     });
 }
 
@@ -330,36 +305,21 @@ fn a_long_session_replaces_its_own_writes_and_no_others() {
                 let got = session
                     .get(&world, nodes.current, &own, "linearizable")
                     .await;
-                assert_eq!(values(&got.unwrap()), ["new"], "{at}");
+                assert_eq!(sorted_values(&got.unwrap()), ["new"], "{at}");
             }
             assert!(session.token.len() < 300, "{} bytes", session.token.len());
         });
     }
 }
 
-/// The node without a replica of the range that has `key`.
-fn stand_in_of(world: &TestCluster, key: &str) -> usize {
-    let holders = world.replicas(KEYSPACE, key).0;
-    (0..4).find(|node| !holders.contains(node)).unwrap()
-}
-
 #[test]
 fn a_write_that_a_stand_in_held_during_a_split_blocks_neither_half() {
     for (mode, strongest) in [("eventual", "eventual"), ("mixed", "linearizable")] {
         with_cluster(408, async |world| {
-            let mode = mode.to_owned();
-            world
-                .create(
-                    KEYSPACE,
-                    v1::KeyspaceOptions {
-                        mode,
-                        ..mixed("siblings")
-                    },
-                )
-                .await;
+            world.create(KEYSPACE, with_policy(mode, "siblings")).await;
             tokio::time::sleep(CONVERGENCE).await;
             let holders = world.replicas(KEYSPACE, "a").0;
-            let (up, down, stand_in) = (holders[0], holders[1], stand_in_of(&world, "a"));
+            let (up, down, stand_in) = (holders[0], holders[1], world.stand_in(KEYSPACE, "a"));
             Client::default()
                 .put(&world, up, "m", "first")
                 .await
@@ -368,15 +328,7 @@ fn a_write_that_a_stand_in_held_during_a_split_blocks_neither_half() {
             tokio::time::sleep(CONVERGENCE).await;
             let mut session = Client::with_session();
             session.put(&world, stand_in, "a", "hinted").await.unwrap();
-            let request = v1::SplitRangeRequest {
-                keyspace: KEYSPACE.to_owned(),
-                key: "m".into(),
-            };
-            world.gateways[up]
-                .admin()
-                .split_range(&request, Instant::now() + CONVERGENCE)
-                .await
-                .unwrap();
+            world.request_split(up, KEYSPACE, "m").await.unwrap();
             tokio::time::sleep(CONVERGENCE).await;
             assert_eq!(ranges(&world, up).len(), 2);
             world.network.heal();
@@ -385,7 +337,7 @@ fn a_write_that_a_stand_in_held_during_a_split_blocks_neither_half() {
             for at in ["session", strongest] {
                 for (key, expected) in [("a", &["hinted"][..]), ("m", &["first"]), ("z", &[])] {
                     let got = session.get(&world, up, key, at).await;
-                    assert_eq!(values(&got.unwrap()), expected, "{key} at {at}");
+                    assert_eq!(sorted_values(&got.unwrap()), expected, "{key} at {at}");
                 }
             }
         });
@@ -399,18 +351,10 @@ fn a_merge_that_loses_a_node_stops_no_session() {
         split(&world, KEYSPACE, "m").await;
         await_settled(&world).await;
         let holders = world.replicas(KEYSPACE, "a").0;
-        let request = v1::MergeRangeRequest {
-            keyspace: KEYSPACE.to_owned(),
-            key: "m".into(),
-        };
-        let gateway = &world.gateways[holders[0]];
-        gateway
-            .admin()
-            .merge_range(&request, Instant::now() + CONVERGENCE)
-            .await
-            .unwrap();
+        let merging = world.request_merge(holders[0], KEYSPACE, "m");
+        merging.await.unwrap();
         eventually("all nodes share the ranges' counters", || {
-            let catalog = gateway.node().catalog();
+            let catalog = world.nodes[holders[0]].catalog();
             let merge = &catalog.keyspace(KEYSPACE).unwrap().ranges[0].lineage.merge;
             merge.as_ref().is_some_and(|it| !it.old_names.is_empty())
         })
@@ -432,7 +376,7 @@ fn a_merge_that_loses_a_node_stops_no_session() {
                 for (key, count) in [("a", 1), ("b", 0), ("y", 0), ("z", 1)] {
                     let got = session.get(&world, holders[1], key, at).await;
                     assert_eq!(
-                        values(&got.unwrap()),
+                        sorted_values(&got.unwrap()),
                         vec![value.clone(); count],
                         "{key} at {at}"
                     );

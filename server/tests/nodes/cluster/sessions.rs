@@ -4,28 +4,21 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1;
 use quorate_types::Reason;
 use tonic::Code;
 
-use crate::cluster::world::{TestCluster, get, level, put, with_cluster};
+use crate::cluster::world::{TestCluster, with_cluster};
+use crate::requests::{
+    LINEARIZABLE, Leveled, NEW_SESSION, ONE, compare_and_set, get, in_mode, put, scan,
+};
+use crate::tasks::retry;
 
-const NEW_SESSION: Bytes = Bytes::from_static(&[0]);
 /// A timeout shorter than any partition in these tests.
 const SHORT: Duration = Duration::from_millis(300);
 
-fn session_level(text: &str, token: &Bytes) -> Option<v1::Consistency> {
-    Some(v1::Consistency {
-        session_token: token.clone(),
-        ..level(text).unwrap()
-    })
-}
-
 fn read(keyspace: &str, key: &str, at: &str, token: &Bytes) -> v1::GetRequest {
-    v1::GetRequest {
-        consistency: session_level(at, token),
-        ..get(keyspace, key)
-    }
+    get(keyspace, key).at(at).in_session(token)
 }
 
 async fn put_at(
@@ -35,17 +28,8 @@ async fn put_at(
     at: &str,
     token: &Bytes,
 ) -> v1::Receipt {
-    let Request::Put(request) = put(keyspace, key, value) else {
-        unreachable!()
-    };
-    let request = Request::Put(v1::PutRequest {
-        consistency: session_level(at, token),
-        ..request
-    });
-    match world.request(node, request).await.unwrap() {
-        Response::Put(put) => put.receipt.unwrap(),
-        other => panic!("{other:?}"),
-    }
+    let request = put(keyspace, key, value).at(at).in_session(token);
+    world.call(node, request).await.receipt.unwrap()
 }
 
 /// The value and the siblings of a response.
@@ -71,7 +55,7 @@ fn an_eventual_write_is_seen_at_each_level_at_once() {
             let written = put_at(&world, node, write, "eventual:one", &NEW_SESSION).await;
             let token = written.session_token;
             let got = world
-                .get((round + 1) % 4, read("default", &key, at, &token))
+                .call((round + 1) % 4, read("default", &key, at, &token))
                 .await;
             assert_eq!(values(&got), [value.as_bytes()], "round {round} at {at}");
             let receipt = got.receipt.unwrap();
@@ -102,7 +86,7 @@ fn a_write_replaces_what_its_session_has_seen_though_its_node_has_not() {
             .await;
             for (node, at) in [(0, "linearizable"), (1, "eventual:one"), (2, "session")] {
                 let request = read("default", &key, at, &token.session_token);
-                let got = world.get(node, request).await;
+                let got = world.call(node, request).await;
                 assert_eq!(values(&got), [b"new"], "round {round} at {at}");
             }
         }
@@ -122,26 +106,18 @@ fn an_unmet_session_fails_or_returns_the_best_available() {
         let token = put_at(&world, isolated, write, "eventual:one", &NEW_SESSION).await;
         let token = token.session_token;
         for at in ["session", "linearizable", "stale", "eventual:one"] {
-            let request = Request::Get(read("default", "k", at, &token));
+            let request = read("default", "k", at, &token);
             let result = world.request_with_timeout(holders[1], SHORT, request).await;
             let error = result.unwrap_err();
             assert_eq!(error.code(), Code::Unavailable, "{at}: {error}");
             assert_eq!(error.reason(), Some(Reason::NotCaughtUp), "{at}: {error}");
             let wire = v1::Error::from(error);
             assert!(!wire.metadata["missing"].is_empty(), "{at}: {wire:?}");
-            let best = Request::Get(v1::GetRequest {
-                consistency: session_level(at, &token).map(|consistency| v1::Consistency {
-                    best_available: true,
-                    ..consistency
-                }),
-                ..get("default", "k")
-            });
+            let best = read("default", "k", at, &token).best_available(true);
             let best = world
                 .request_with_timeout(holders[1], Duration::from_secs(2), best)
                 .await;
-            let Response::Get(best) = best.unwrap() else {
-                panic!("unexpected response")
-            };
+            let best = best.unwrap();
             assert_eq!(values(&best), [b"old"], "{at}");
             let receipt = best.receipt.unwrap();
             assert!(!receipt.session_missing.is_empty(), "{at}: {receipt:?}");
@@ -149,7 +125,7 @@ fn an_unmet_session_fails_or_returns_the_best_available() {
         // A best-available response does not weaken the session's later guarantees.
         world.network.heal();
         let got = world
-            .get(holders[1], read("default", "k", "linearizable", &token))
+            .call(holders[1], read("default", "k", "linearizable", &token))
             .await;
         assert_eq!(values(&got), [b"new"]);
     });
@@ -158,11 +134,7 @@ fn an_unmet_session_fails_or_returns_the_best_available() {
 #[test]
 fn a_session_of_a_keyspace_without_a_log_reads_its_own_writes_anywhere() {
     with_cluster(84, |world| async move {
-        let options = v1::KeyspaceOptions {
-            mode: "eventual".to_owned(),
-            ..v1::KeyspaceOptions::default()
-        };
-        world.create("carts", options).await;
+        world.create("carts", in_mode("eventual")).await;
         let mut token = NEW_SESSION;
         for round in 0..20 {
             let value = format!("v{round}");
@@ -171,19 +143,15 @@ fn a_session_of_a_keyspace_without_a_log_reads_its_own_writes_anywhere() {
             for at in ["session", "eventual:one"] {
                 let node = (round + 2) % 4;
                 let request = read("carts", "k", at, &written.session_token);
-                let got = world.get(node, request).await;
+                let got = world.call(node, request).await;
                 assert_eq!(values(&got), [value.as_bytes()], "round {round} at {at}");
                 let receipt = got.receipt.unwrap();
                 let served = receipt.level.unwrap().level;
                 assert_eq!(served == v1::Level::Session as i32, at == "session");
                 token = receipt.session_token;
             }
-            let page = v1::ScanRequest {
-                keyspace: "carts".to_owned(),
-                consistency: session_level("session", &token),
-                ..v1::ScanRequest::default()
-            };
-            let page = world.scan((round + 3) % 4, page).await.unwrap();
+            let page = scan("carts", "").at("session").in_session(&token);
+            let page = world.call((round + 3) % 4, page).await;
             assert_eq!(page.entries[0].value, value);
         }
         assert!(token.len() < 200, "{} bytes", token.len());
@@ -195,29 +163,16 @@ fn a_compare_and_a_scan_see_what_the_session_wrote_eventually() {
     with_cluster(85, |world| async move {
         let write = ("default", "k", "tentative");
         let written = put_at(&world, 1, write, "eventual:one", &NEW_SESSION).await;
-        let compare = Request::CompareAndSet(v1::CompareAndSetRequest {
-            keyspace: "default".to_owned(),
-            key: Bytes::from_static(b"k"),
-            expect: Some(v1::Expect {
-                state: Some(v1::expect::State::Value(Bytes::from_static(b"tentative"))),
-            }),
-            value: Bytes::from_static(b"committed"),
-            consistency: session_level("linearizable", &written.session_token),
-            ..v1::CompareAndSetRequest::default()
-        });
-        let Response::CompareAndSet(set) = world.request(2, compare).await.unwrap() else {
-            panic!("unexpected response")
-        };
+        let expected = v1::expect::State::Value("tentative".into());
+        let compare = compare_and_set("default", "k", expected, "committed");
+        let compare = compare.at(LINEARIZABLE).in_session(&written.session_token);
+        let set = world.call(2, compare).await;
         assert!(set.succeeded, "{set:?}");
         let token = set.receipt.unwrap().session_token;
         let token = put_at(&world, 3, ("default", "l", "other"), "eventual:one", &token).await;
         for at in ["linearizable", "session", "stale"] {
-            let page = v1::ScanRequest {
-                keyspace: "default".to_owned(),
-                consistency: session_level(at, &token.session_token),
-                ..v1::ScanRequest::default()
-            };
-            let page = world.scan(0, page).await.unwrap();
+            let page = scan("default", "").at(at).in_session(&token.session_token);
+            let page = world.call(0, page).await;
             let found: Vec<_> = page.entries.iter().map(|entry| &entry.value[..]).collect();
             assert_eq!(found, [&b"committed"[..], b"other"], "{at}");
         }
@@ -245,7 +200,7 @@ fn invalid_session_tokens_are_rejected() {
         ];
         for (keyspace, token, word) in cases {
             for at in ["session", "linearizable", "eventual:one"] {
-                let request = Request::Get(read(keyspace, "k", at, &token));
+                let request = read(keyspace, "k", at, &token);
                 let error = world.request(1, request).await.unwrap_err();
                 assert_eq!(
                     error.reason(),
@@ -274,33 +229,21 @@ fn a_write_replaces_an_absorbed_value_that_its_session_read() {
         )
         .await;
         let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
-        let token = loop {
-            let got = world
-                .get(
-                    holders[1],
-                    read("default", "k", "linearizable", &NEW_SESSION),
-                )
-                .await;
-            if values(&got) == [b"absorbed"] {
-                break got.receipt.unwrap().session_token;
-            }
-            assert!(tokio::time::Instant::now() < deadline, "not absorbed");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+        let read_absorbed = async || {
+            let request = read("default", "k", LINEARIZABLE, &NEW_SESSION);
+            let got = world.call(holders[1], request).await;
+            let is_absorbed = values(&got) == [b"absorbed"];
+            is_absorbed.then_some(got).ok_or("not absorbed")
         };
-        let page = v1::ScanRequest {
-            keyspace: "default".to_owned(),
-            consistency: session_level("linearizable", &NEW_SESSION),
-            ..v1::ScanRequest::default()
-        };
-        let page = world.scan(holders[1], page).await.unwrap();
+        let got = retry(deadline, 20, read_absorbed).await.unwrap();
+        let token = got.receipt.unwrap().session_token;
+        let page = scan("default", "")
+            .at(LINEARIZABLE)
+            .in_session(&NEW_SESSION);
+        let page = world.call(holders[1], page).await;
         // A scan page does not carry the dots of its values, so a lagging node cannot replace them.
-        let Request::Put(blind) = put("default", "k", "blind") else {
-            unreachable!()
-        };
-        let blind = Request::Put(v1::PutRequest {
-            consistency: session_level("eventual:one", &page.receipt.unwrap().session_token),
-            ..blind
-        });
+        let blind = put("default", "k", "blind").at(ONE);
+        let blind = blind.in_session(&page.receipt.unwrap().session_token);
         let error = world
             .request_with_timeout(isolated, SHORT, blind)
             .await
@@ -317,7 +260,7 @@ fn a_write_replaces_an_absorbed_value_that_its_session_read() {
         world.network.heal();
         for at in ["linearizable", "eventual:one"] {
             let request = read("default", "k", at, &token.session_token);
-            let got = world.get(holders[1], request).await;
+            let got = world.call(holders[1], request).await;
             assert_eq!(values(&got), [b"new"], "{at}");
         }
     });

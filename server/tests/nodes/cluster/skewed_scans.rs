@@ -14,12 +14,11 @@ use quorate_types::query::Term;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::indexes::{build, by_town, query};
-use crate::cluster::keys::op_put;
 use crate::cluster::merges::merge;
 use crate::cluster::splits::{KEYSPACE, split};
-use crate::cluster::transactions::txn;
 use crate::cluster::upgrades::set_cluster_version;
-use crate::cluster::world::{TestCluster, hashed, strong, with_cluster};
+use crate::cluster::world::{TestCluster, with_cluster};
+use crate::requests::{hashed, op_put, scan, strong, txn};
 
 const KEYS: u64 = 8;
 /// No clock is out of bounds by the median, but the first and the last are 800 ms apart.
@@ -53,11 +52,9 @@ async fn read_ring(world: &TestCluster, node: usize, read: Read) -> [u64; 2] {
     loop {
         let request = match read {
             Read::Scan => Request::Scan(v1::ScanRequest {
-                keyspace: KEYSPACE.to_owned(),
-                prefix: "ring".into(),
                 limit: 5,
                 page_token,
-                ..v1::ScanRequest::default()
+                ..scan(KEYSPACE, "ring")
             }),
             Read::Index => Request::Query(v1::QueryRequest {
                 page_token,
@@ -71,7 +68,7 @@ async fn read_ring(world: &TestCluster, node: usize, read: Read) -> [u64; 2] {
                 ..v1::AggregateRequest::default()
             }),
         };
-        page_token = match world.request(node, request).await.unwrap() {
+        page_token = match world.call(node, request).await {
             Response::Scan(page) => {
                 numbers.extend(page.entries.iter().map(number_in));
                 page.next_page_token
@@ -110,9 +107,7 @@ async fn prepare(world: &TestCluster) {
 }
 
 async fn skew_clocks(world: &TestCluster) {
-    for (clock, offset) in world.clocks.iter().zip(OFFSETS_MICROS) {
-        clock.set_offset(offset);
-    }
+    world.skew_clocks(OFFSETS_MICROS);
     sleep(Duration::from_secs(1)).await;
 }
 
@@ -123,12 +118,8 @@ async fn write_ring(world: &TestCluster, acknowledged: &Cell<u64>, transactions:
         let node = world.leader(KEYSPACE, &key(next)).await;
         if transactions && step % 3 == 0 {
             let puts = [next, next + 1].map(|number| op_put(&key(number), &value(number)));
-            let request = v1::TxnRequest {
-                keyspace: KEYSPACE.to_owned(),
-                then: puts.to_vec(),
-                ..v1::TxnRequest::default()
-            };
-            txn(world, node, request).await;
+            let request = txn(KEYSPACE, puts.to_vec());
+            world.call(node, request).await;
             acknowledged.set(next + 1);
         } else {
             world.put(node, KEYSPACE, &key(next), &value(next)).await;
@@ -182,9 +173,7 @@ fn an_unverified_snapshot_misses_a_write() {
         prepare(&world).await;
         set_cluster_version(&world, REGIONS_VERSION).await;
         // With the full skew, such a scan is refused for a revision in the future.
-        for (clock, offset) in world.clocks.iter().zip(OFFSETS_MICROS) {
-            clock.set_offset(offset / 2);
-        }
+        world.skew_clocks(OFFSETS_MICROS.map(|offset| offset / 2));
         sleep(Duration::from_secs(1)).await;
         world.network.set_base_latency(Duration::from_millis(2));
         check_reads(&world, false, || true).await;
@@ -226,12 +215,8 @@ fn scans_and_busy_writers_do_not_starve_each_other() {
                 if writer < 4 {
                     world.put(node, KEYSPACE, &keys[0], "v").await;
                 } else {
-                    let request = v1::TxnRequest {
-                        keyspace: KEYSPACE.to_owned(),
-                        then: keys.iter().map(|key| op_put(key, "v")).collect(),
-                        ..v1::TxnRequest::default()
-                    };
-                    txn(world, node, request).await;
+                    let request = txn(KEYSPACE, keys.iter().map(|key| op_put(key, "v")).collect());
+                    world.call(node, request).await;
                 }
                 assert!(started.elapsed() < LATENCY_MAX, "{:?}", started.elapsed());
             }
@@ -263,10 +248,7 @@ fn one_snapshot_covers_several_keyspaces() {
         }
         skew_clocks(&world).await;
         world.network.set_base_latency(Duration::from_millis(2));
-        let scan = |number| v1::ScanRequest {
-            keyspace: name(number),
-            ..v1::ScanRequest::default()
-        };
+        let scan = |number| scan(&name(number), "");
         let write = async {
             for number in KEYSPACES.. {
                 world.put(0, &name(number), "k", &value(number)).await;
@@ -282,14 +264,14 @@ fn one_snapshot_covers_several_keyspaces() {
                     snapshot_with: others.collect(),
                     ..scan(0)
                 };
-                let first = world.scan(node, first).await.unwrap();
+                let first = world.call(node, first).await;
                 let mut numbers = vec![number_in(&first.entries[0])];
                 for number in 1..KEYSPACES {
                     let request = v1::ScanRequest {
                         at_revision: first.at_revision,
                         ..scan(number)
                     };
-                    let page = world.scan(node, request).await.unwrap();
+                    let page = world.call(node, request).await;
                     numbers.push(number_in(&page.entries[0]));
                 }
                 numbers.sort_unstable();

@@ -4,29 +4,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_proto::v1;
 use quorate_raft::Group;
 use quorate_raft::testing::pause_apply;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::merges::merge;
 use crate::cluster::splits::{KEYSPACE, await_settled, ranges, split};
-use crate::cluster::world::{TestCluster, eventually, strong, with_cluster};
+use crate::cluster::world::{TestCluster, eventually, with_cluster};
+use crate::requests::in_mode;
 
 const BACKLOG_BYTES: usize = 2 << 20;
 const SLOW_SYNC: Duration = Duration::from_secs(5);
 
 /// Creates the keyspace, and returns the nodes of its leader and followers.
 async fn create(world: &TestCluster, mode: &str) -> (usize, [usize; 2]) {
-    let options = v1::KeyspaceOptions {
-        mode: mode.to_owned(),
-        ..strong("ordered")
-    };
-    world.create(KEYSPACE, options).await;
-    let leader = world.leader(KEYSPACE, "").await;
-    let (mut followers, _) = world.replicas(KEYSPACE, "");
-    followers.retain(|node| *node != leader);
-    (leader, followers.try_into().unwrap())
+    world.create(KEYSPACE, in_mode(mode)).await;
+    world.followers(KEYSPACE, "").await
 }
 
 /// Writes more than a split's final flush should take, and keeps the slow nodes from freezing it for a while.
@@ -163,14 +156,7 @@ async fn split_during_pause(
     let replica = pause_first_range(world, slow, pause);
     let started = Instant::now();
     build_backlog(world, leader, &[]).await;
-    let request = v1::SplitRangeRequest {
-        keyspace: KEYSPACE.to_owned(),
-        key: "4".into(),
-    };
-    let split = world.gateways[leader]
-        .admin()
-        .split_range(&request, started + SLOW_SYNC);
-    split.await.unwrap();
+    world.request_split(leader, KEYSPACE, "4").await.unwrap();
     eventually("the range ends", || ranges(world, leader).len() == 2).await;
     for (node, key) in [(leader, "0"), (slow, "1"), (leader, "6"), (slow, "7")] {
         world.put(node, KEYSPACE, key, "after").await;

@@ -7,9 +7,12 @@ use quorate_proto::v1::{
 };
 use quorate_types::stable_hash;
 
-use crate::cluster::keys::{expect, op_delete, op_get, op_put};
 use crate::cluster::splits::split;
-use crate::cluster::world::{TestCluster, level, with_cluster};
+use crate::cluster::world::{TestCluster, with_cluster};
+use crate::requests::{
+    Call, LINEARIZABLE, Leveled, NEW_SESSION, batch, delete, expect, get, in_mode, lease_grant,
+    lease_revoke, op_delete, op_get, op_put, put, scan, txn,
+};
 
 const KEYS: [&str; 5] = ["a/1", "a/2", "b/1", "b/2", "c/1"];
 const LEASE: u64 = 7;
@@ -21,19 +24,9 @@ fn request(keyspace: &str, step: u64, levels: &[&str], token: &Bytes) -> Request
         (stable_hash(format!("{step} {name}").as_bytes()) >> 16) as usize % count
     };
     let any_key = |name| KEYS[pick(name, KEYS.len())];
-    let in_session = |at| {
-        level(at).map(|it| v1::Consistency {
-            session_token: token.clone(),
-            ..it
-        })
-    };
-    let (consistency, strong) = (
-        in_session(levels[pick("level", levels.len())]),
-        in_session("linearizable"),
-    );
-    let (keyspace, key, value) = (
-        keyspace.to_owned(),
-        Bytes::from(any_key("key")),
+    let (level, key, value) = (
+        levels[pick("level", levels.len())],
+        any_key("key"),
         step.to_string(),
     );
     let operations = vec![
@@ -42,71 +35,38 @@ fn request(keyspace: &str, step: u64, levels: &[&str], token: &Bytes) -> Request
         op_put(any_key("put"), &value),
         op_get(any_key("last")),
     ];
-    let value = Bytes::from(value);
+    fn in_session(request: impl Call + Leveled, level: &str, token: &Bytes) -> Request {
+        request.at(level).in_session(token).untyped()
+    }
     match pick("kind", 16) {
-        0..=2 => Request::Put(v1::PutRequest {
-            keyspace,
-            key,
-            value,
-            consistency,
-            ..Default::default()
-        }),
-        3 | 4 => Request::Put(v1::PutRequest {
-            keyspace,
-            key,
-            value,
-            lease: LEASE,
-            consistency: strong,
-            ..Default::default()
-        }),
-        5 => Request::Get(v1::GetRequest {
-            keyspace,
-            key,
-            consistency: strong,
-            at_revision: 0,
-        }),
-        6 => Request::Delete(v1::DeleteRequest {
-            keyspace,
-            key: key.slice(..2),
-            prefix: true,
-            consistency: strong,
-            ..Default::default()
-        }),
-        7 => Request::Batch(v1::BatchRequest {
-            keyspace,
-            operations,
-            consistency: strong,
-            request_id: None,
-        }),
-        8..=10 => Request::Txn(v1::TxnRequest {
-            keyspace,
-            compare: vec![v1::Compare {
-                key,
-                expect: expect(State::Absent(true)),
-            }],
-            then: operations,
-            otherwise: KEYS.map(op_get).to_vec(),
-            consistency: strong,
-            request_id: None,
-        }),
-        11 => Request::LeaseGrant(v1::LeaseGrantRequest {
-            keyspace,
-            id: LEASE,
-            ttl_ms: 3_600_000,
-            request_id: None,
-        }),
-        12 => Request::LeaseRevoke(v1::LeaseRevokeRequest {
-            keyspace,
-            id: LEASE,
-            request_id: None,
-        }),
-        _ => Request::Scan(v1::ScanRequest {
-            keyspace,
-            reverse: pick("reverse", 2) == 0,
-            limit: pick("limit", 5) as u32,
-            consistency: strong,
-            ..Default::default()
-        }),
+        0..=2 => in_session(put(keyspace, key, &value), level, token),
+        3 | 4 => {
+            let mut request = put(keyspace, key, &value);
+            request.lease = LEASE;
+            in_session(request, LINEARIZABLE, token)
+        }
+        5 => in_session(get(keyspace, key), LINEARIZABLE, token),
+        6 => {
+            let mut request = delete(keyspace, &key[..2]);
+            request.prefix = true;
+            in_session(request, LINEARIZABLE, token)
+        }
+        7 => in_session(batch(keyspace, operations), LINEARIZABLE, token),
+        8..=10 => {
+            let mut request = txn(keyspace, operations);
+            let (key, expect) = (key.into(), expect(State::Absent(true)));
+            request.compare = vec![v1::Compare { key, expect }];
+            request.otherwise = KEYS.map(op_get).to_vec();
+            in_session(request, LINEARIZABLE, token)
+        }
+        11 => lease_grant(keyspace, LEASE, 3_600_000).untyped(),
+        12 => lease_revoke(keyspace, LEASE).untyped(),
+        _ => {
+            let mut request = scan(keyspace, "");
+            request.reverse = pick("reverse", 2) == 0;
+            request.limit = pick("limit", 5) as u32;
+            in_session(request, LINEARIZABLE, token)
+        }
     }
 }
 
@@ -136,7 +96,7 @@ fn describe(response: Response) -> (String, Option<v1::Receipt>) {
 }
 
 async fn transcript(world: &TestCluster, keyspace: &str, levels: &[&str]) -> Vec<String> {
-    let (mut token, mut lines) = (Bytes::from_static(&[0]), Vec::new());
+    let (mut token, mut lines) = (NEW_SESSION, Vec::new());
     for step in 0..STEPS {
         let response = world
             .request(step as usize % 4, request(keyspace, step, levels, &token))
@@ -158,15 +118,7 @@ fn a_split_keyspace_responds_like_a_single_range() {
     ] {
         with_cluster(441, async |world| {
             for name in ["whole", "split"] {
-                world
-                    .create(
-                        name,
-                        v1::KeyspaceOptions {
-                            mode: mode.to_owned(),
-                            ..Default::default()
-                        },
-                    )
-                    .await;
+                world.create(name, in_mode(mode)).await;
             }
             for key in KEYS {
                 split(&world, "split", key).await;

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_proto::v1::{self, pipeline_request::Request};
+use quorate_proto::v1;
 use quorate_types::Reason;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-use crate::cluster::keys::{op_delete, op_put};
 use crate::cluster::merges::merge;
 use crate::cluster::splits::{KEYSPACE, ranges, split};
-use crate::cluster::world::{TIMEOUT, TestCluster, put, strong, with_cluster};
+use crate::cluster::world::{TestCluster, deadline, with_cluster};
+use crate::requests::{Call, alter_keyspace, op_delete, op_put, put, scan, strong, txn};
 
 /// Both kinds of quota allow this many rows.
 const ROWS_MAX: u64 = 60;
@@ -34,31 +34,19 @@ async fn split_and_limit(world: &TestCluster, count: usize, options: v1::Keyspac
     for range in 1..count {
         split(world, KEYSPACE, &format!("a/{range:02}")).await;
     }
-    let request = v1::AlterKeyspaceRequest {
-        name: KEYSPACE.to_owned(),
-        options: Some(options),
-        ..v1::AlterKeyspaceRequest::default()
-    };
+    let request = alter_keyspace(KEYSPACE, options);
     let altered = world.gateways[0]
         .admin()
-        .alter_keyspace(request, Instant::now() + TIMEOUT);
+        .alter_keyspace(request, deadline());
     altered.await.unwrap();
     sleep(Duration::from_secs(2)).await;
 }
 
-async fn fits(world: &TestCluster, request: Request) -> bool {
+async fn fits(world: &TestCluster, request: impl Call) -> bool {
     let error = world.request(1, request).await.err();
     error
         .inspect(|error| assert_eq!(error.reason(), Some(Reason::QuotaExceeded), "{error}"))
         .is_none()
-}
-
-fn txn(then: Vec<v1::Operation>) -> Request {
-    Request::Txn(v1::TxnRequest {
-        keyspace: KEYSPACE.to_owned(),
-        then,
-        ..v1::TxnRequest::default()
-    })
 }
 
 #[test]
@@ -79,16 +67,12 @@ fn one_of_many_ranges_can_use_all_that_the_others_leave() {
             assert!(fits(&world, put(KEYSPACE, "a/00/00", "w")).await);
             for (from, to) in [("a/00/00", "a/09/00"), ("a/17/02", "a/05/00")] {
                 let grows = vec![op_delete(from), op_put(to, "v"), op_put("a/03/00", "v")];
-                assert!(!fits(&world, txn(grows)).await);
-                assert!(fits(&world, txn(vec![op_delete(from), op_put(to, "v")])).await);
+                assert!(!fits(&world, txn(KEYSPACE, grows)).await);
+                let moves = vec![op_delete(from), op_put(to, "v")];
+                assert!(fits(&world, txn(KEYSPACE, moves)).await);
             }
-            assert!(
-                fits(
-                    &world,
-                    txn(vec![op_delete("a/00/01"), op_delete("a/09/99")])
-                )
-                .await
-            );
+            let shrinks = vec![op_delete("a/00/01"), op_delete("a/09/99")];
+            assert!(fits(&world, txn(KEYSPACE, shrinks)).await);
             assert!(fits(&world, put(KEYSPACE, "a/03/00", "v")).await);
             assert!(!fits(&world, put(KEYSPACE, "a/04/00", "v")).await);
         });
@@ -105,8 +89,11 @@ fn concurrent_writers_fill_a_quota_exactly_while_ranges_and_leaders_change() {
                 for row in 0..12 {
                     let key = |range: u64| format!("a/{:02}/{writer}{row:x}", range % 4);
                     let request = match writer {
-                        0 | 1 => txn(vec![op_put(&key(row), "v"), op_put(&key(row + 1), "v")]),
-                        _ => put(KEYSPACE, &key(writer), "v"),
+                        0 | 1 => {
+                            let puts = vec![op_put(&key(row), "v"), op_put(&key(row + 1), "v")];
+                            txn(KEYSPACE, puts).untyped()
+                        }
+                        _ => put(KEYSPACE, &key(writer), "v").untyped(),
                     };
                     // The scan below shows the outcome.
                     let _ = world.request(1, request).await;
@@ -126,11 +113,8 @@ fn concurrent_writers_fill_a_quota_exactly_while_ranges_and_leaders_change() {
                 }
             };
             tokio::join!(join_all((0..8).map(&write)), change);
-            let scan = v1::ScanRequest {
-                keyspace: KEYSPACE.to_owned(),
-                ..v1::ScanRequest::default()
-            };
-            let rows = world.scan(1, scan).await.unwrap().entries.len();
+            let scan = scan(KEYSPACE, "");
+            let rows = world.call(1, scan).await.entries.len();
             assert_eq!(rows as u64, ROWS_MAX, "seed {seed}");
         });
     }

@@ -2,36 +2,35 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_gateway::WatchService;
 use quorate_proto::v1::outcome_response::State;
 use quorate_proto::v1::watch_server::Watch;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1::{self, pipeline_response::Response};
+use quorate_simulate::EPOCH;
 use quorate_types::planted::Bug;
 use quorate_types::{ClientId, RangeId, RequestHandle, RequestId};
 use tokio::time::Instant;
 
-use crate::cluster::keys::op_put;
 use crate::cluster::merges::merge;
 use crate::cluster::transactions::assert_bug_detected;
 use crate::cluster::watches::{start_watch, watch};
-use crate::cluster::world::{TIMEOUT, TestCluster, eventually, get, put, strong, with_cluster};
+use crate::cluster::world::{TestCluster, deadline, eventually, with_cluster};
+use crate::requests::{
+    Call, Leveled, Retryable, batch, delete, get, lease_grant, new_keyspace, op_put, put,
+    request_id, scan, strong, text,
+};
+use crate::tasks::{Workers, holds_by};
 
 const LEASE: u64 = u64::from_be_bytes(*b"leaseabc");
 pub const KEYSPACE: &str = "splitting";
 
 /// Splits a range at a key, polling until it is done.
 pub async fn split(world: &TestCluster, keyspace: &str, at: &str) -> Vec<u64> {
-    let until = Instant::now() + TIMEOUT;
-    let request = v1::SplitRangeRequest {
-        keyspace: keyspace.to_owned(),
-        key: at.to_owned().into(),
-    };
+    let until = deadline();
     loop {
-        let pending = world.gateways[1].admin().split_range(&request, until);
-        let step = match pending.await {
+        let step = match world.request_split(1, keyspace, at).await {
             Ok(response) if response.done => return response.ranges,
             Ok(response) => response.step,
             Err(refused) => refused.to_string(),
@@ -56,7 +55,7 @@ fn a_split_at_high_latency_blocks_writes_for_a_few_round_trips() {
         let writes = async {
             loop {
                 let started = Instant::now();
-                world.request(0, put(KEYSPACE, "z", "v")).await.unwrap();
+                world.call(0, put(KEYSPACE, "z", "v")).await;
                 longest = longest.max(started.elapsed());
             }
         };
@@ -117,28 +116,23 @@ fn splits_and_merges_are_transparent_to_clients() {
         }
         let mut watcher = start_watch(&world, 3, watch(KEYSPACE, "")).await;
         let world = Arc::new(world);
-        let stop = Arc::new(AtomicBool::new(false));
-        let writers = (0..4).map(|node| {
-            let (world, stop) = (world.clone(), stop.clone());
-            tokio::spawn(async move {
-                let (mut written, mut slowest) = (BTreeMap::new(), Duration::ZERO);
-                for turn in 0.. {
-                    if stop.load(Ordering::Relaxed) {
-                        break;
-                    }
-                    let key = format!("{:02}", (turn * 7 + node * 13) % 60);
-                    let key = format!("{key}/{node}");
-                    let started = Instant::now();
-                    let response = world.put(node, KEYSPACE, &key, &turn.to_string()).await;
-                    slowest = slowest.max(started.elapsed());
-                    let seen = world.value(3 - node, KEYSPACE, &key).await;
-                    assert_eq!(seen, Some(turn.to_string()), "{key}");
-                    written.insert(key, (turn, response.revision));
+        let writers = Workers::spawn(&world, 0..4, |world, node, stop| async move {
+            let (mut written, mut slowest) = (BTreeMap::new(), Duration::ZERO);
+            for turn in 0.. {
+                if stop.is_set() {
+                    break;
                 }
-                (written, slowest)
-            })
+                let key = format!("{:02}", (turn * 7 + node * 13) % 60);
+                let key = format!("{key}/{node}");
+                let started = Instant::now();
+                let response = world.put(node, KEYSPACE, &key, &turn.to_string()).await;
+                slowest = slowest.max(started.elapsed());
+                let seen = world.value(3 - node, KEYSPACE, &key).await;
+                assert_eq!(seen, Some(turn.to_string()), "{key}");
+                written.insert(key, (turn, response.revision));
+            }
+            (written, slowest)
         });
-        let writers: Vec<_> = writers.collect();
         let first = ranges(&world, 0);
         for at in ["30", "15", "45"] {
             let halves = split(&world, KEYSPACE, at).await;
@@ -152,10 +146,8 @@ fn splits_and_merges_are_transparent_to_clients() {
             assert!(!before.contains(&RangeId(successor)));
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        stop.store(true, Ordering::Relaxed);
         let mut written = BTreeMap::new();
-        for writer in writers {
-            let (keys, slowest) = writer.await.unwrap();
+        for (keys, slowest) in writers.finish().await {
             println!("slowest put: {slowest:?}");
             assert!(slowest < Duration::from_millis(1500), "{slowest:?}");
             written.extend(keys);
@@ -164,7 +156,7 @@ fn splits_and_merges_are_transparent_to_clients() {
         assert_eq!(ranges(&world, 0).len(), 1);
         await_settled(&world).await;
         for (index, (key, (turn, revision))) in written.iter().enumerate() {
-            let response = world.get(index % 4, get(KEYSPACE, key)).await;
+            let response = world.call(index % 4, get(KEYSPACE, key)).await;
             let entry = response.entry.unwrap();
             assert_eq!(
                 (entry.value, entry.revision),
@@ -185,7 +177,7 @@ fn splits_and_merges_are_transparent_to_clients() {
         let mut delivered: BTreeMap<String, Vec<u64>> = BTreeMap::new();
         for event in &watcher.events {
             let entry = event.entry.as_ref().unwrap();
-            let key = String::from_utf8(entry.key.to_vec()).unwrap();
+            let key = text(&entry.key);
             delivered.entry(key).or_default().push(entry.revision);
         }
         for (key, revisions) in &delivered {
@@ -196,7 +188,9 @@ fn splits_and_merges_are_transparent_to_clients() {
             assert_eq!(revisions.last(), Some(&written[key].1), "{key}");
         }
         assert_eq!(delivered.len(), written.len());
-        let scanned = world.scan(2, scan_request(200)).await.unwrap();
+        let mut request = scan(KEYSPACE, "");
+        request.limit = 200;
+        let scanned = world.call(2, request).await;
         assert_eq!(scanned.entries.len(), (written.len() + 60).min(200));
     });
 }
@@ -206,22 +200,15 @@ fn a_request_routed_before_a_split_reaches_the_successors() {
     with_cluster(52, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         world.put(0, KEYSPACE, "10", "first").await;
-        let holders = {
-            let catalog = world.nodes[0].catalog();
-            catalog.keyspace(KEYSPACE).unwrap().ranges[0]
-                .replicas
-                .clone()
-        };
-        let is_outside = |at: &usize| !holders.contains(&world.nodes[*at].node_id());
-        let isolated = (0..4).find(is_outside).unwrap();
+        let isolated = world.stand_in(KEYSPACE, "10");
         assert_ne!(isolated, 1, "`split` uses this node");
         world.isolate(isolated);
         let successors = split(&world, KEYSPACE, "15").await;
         assert_eq!(ranges(&world, isolated).len(), 1);
         // The node learns of the split while its requests are in flight.
         let requests = [
-            Request::Get(get(KEYSPACE, "10")),
-            put(KEYSPACE, "20", "second"),
+            get(KEYSPACE, "10").untyped(),
+            put(KEYSPACE, "20", "second").untyped(),
         ];
         let world = Arc::new(world);
         let tasks = requests.map(|request| {
@@ -240,19 +227,8 @@ fn a_request_routed_before_a_split_reaches_the_successors() {
 }
 
 /// A put with a client-assigned request ID.
-pub fn put_with_id(key: &str, sequence: u64) -> Request {
-    let Request::Put(request) = put(KEYSPACE, key, "once") else {
-        unreachable!()
-    };
-    Request::Put(v1::PutRequest {
-        request_id: Some(v1::RequestId {
-            client: 99,
-            sequence,
-            first_tried: 1_700_000_000_000_000,
-            retry_age_us: None,
-        }),
-        ..request
-    })
+pub fn put_with_id(key: &str, sequence: u64) -> v1::PutRequest {
+    put(KEYSPACE, key, "once").with_id(request_id(99, sequence, EPOCH))
 }
 
 /// Checks that a put's outcome is still known, even through a handle for a range that no longer exists.
@@ -261,10 +237,8 @@ pub async fn assert_outcome_known(
     (key, sequence): (&str, u64),
     range: RangeId,
 ) {
-    match world.request(2, put_with_id(key, sequence)).await.unwrap() {
-        Response::Put(again) => assert!(again.receipt.unwrap().replayed, "applied twice: {key}"),
-        other => panic!("{other:?}"),
-    }
+    let again = world.call(2, put_with_id(key, sequence)).await;
+    assert!(again.receipt.unwrap().replayed, "applied twice: {key}");
     let request = RequestId {
         client: ClientId(99),
         sequence,
@@ -273,49 +247,27 @@ pub async fn assert_outcome_known(
     let pending = v1::OutcomeRequest {
         handle: handle.to_string(),
     };
-    match world.request(3, Request::Outcome(pending)).await.unwrap() {
-        Response::Outcome(delivered) => {
-            assert_eq!(delivered.state(), State::Applied, "wrong outcome: {key}")
-        }
-        other => panic!("{other:?}"),
-    }
+    let delivered = world.call(3, pending).await;
+    assert_eq!(delivered.state(), State::Applied, "wrong outcome: {key}");
 }
 
 /// Attaches the first and the last key to one lease, which is never renewed.
 pub async fn lease_two_keys(world: &TestCluster) {
-    let grant = v1::LeaseGrantRequest {
-        keyspace: KEYSPACE.to_owned(),
-        id: LEASE,
-        ttl_ms: 20_000,
-        ..v1::LeaseGrantRequest::default()
-    };
-    let lease = grant.id;
-    world.request(0, Request::LeaseGrant(grant)).await.unwrap();
+    world.call(0, lease_grant(KEYSPACE, LEASE, 20_000)).await;
     for key in ["a", "z"] {
-        let Request::Put(request) = put(KEYSPACE, key, "leased") else {
-            unreachable!()
-        };
-        let leased = v1::PutRequest { lease, ..request };
-        world.request(1, Request::Put(leased)).await.unwrap();
+        let mut leased = put(KEYSPACE, key, "leased");
+        leased.lease = LEASE;
+        world.call(1, leased).await;
     }
 }
 
 /// Waits until the lease's keys are deleted in all ranges.
 pub async fn await_lease_expiry(world: &TestCluster) {
-    let until = Instant::now() + TIMEOUT;
+    let until = deadline();
     for key in ["a", "z"] {
-        while world.value(3, KEYSPACE, key).await.is_some() {
-            assert!(Instant::now() < until, "{key} has outlived its lease");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    }
-}
-
-fn scan_request(limit: u32) -> v1::ScanRequest {
-    v1::ScanRequest {
-        keyspace: KEYSPACE.to_owned(),
-        limit,
-        ..v1::ScanRequest::default()
+        let is_gone = async || world.value(3, KEYSPACE, key).await.is_none();
+        let is_gone = holds_by(until, 100, is_gone).await;
+        assert!(is_gone, "{key} has outlived its lease");
     }
 }
 
@@ -347,16 +299,7 @@ fn split_concurrently(seed: u64) {
         world.create(KEYSPACE, strong("ordered")).await;
         split(&world, KEYSPACE, "m").await;
         await_settled(&world).await;
-        let start_split = async |node: usize, key: &'static str| {
-            let request = v1::SplitRangeRequest {
-                keyspace: KEYSPACE.to_owned(),
-                key: key.into(),
-            };
-            let pending = world.gateways[node]
-                .admin()
-                .split_range(&request, Instant::now() + TIMEOUT);
-            pending.await.unwrap();
-        };
+        let start_split = async |node, key| world.request_split(node, KEYSPACE, key).await.unwrap();
         tokio::join!(start_split(2, "f"), start_split(3, "t"));
         eventually("both ranges are split", || ranges(&world, 0).len() == 4).await;
         await_settled(&world).await;
@@ -379,7 +322,7 @@ fn check_state_after_split(seed: u64) {
         world.create(KEYSPACE, strong("ordered")).await;
         let parent = ranges(&world, 0)[0];
         // A write with a request ID, a lease with keys in both halves, and a watch position.
-        world.request(0, put_with_id("x", 1)).await.unwrap();
+        world.call(0, put_with_id("x", 1)).await;
         lease_two_keys(&world).await;
         let request = watch(KEYSPACE, "");
         let watcher = start_watch(&world, 1, request.clone()).await;
@@ -402,7 +345,7 @@ fn check_state_after_split(seed: u64) {
             id: LEASE,
             ..v1::LeaseShowRequest::default()
         };
-        world.request(0, Request::LeaseShow(show)).await.unwrap();
+        world.call(0, show).await;
         assert_outcome_known(&world, ("x", 1), parent).await;
         let late = world.put(0, KEYSPACE, "b", "late").await.revision;
         let resumed = v1::WatchRequest {
@@ -417,7 +360,7 @@ fn check_state_after_split(seed: u64) {
             "resumed watch"
         );
         // A request sent to the parent may have been applied by either successor.
-        world.request(0, put_with_id("x", 2)).await.unwrap();
+        world.call(0, put_with_id("x", 2)).await;
         assert_outcome_known(&world, ("x", 2), parent).await;
         await_lease_expiry(&world).await;
     });
@@ -426,31 +369,12 @@ fn check_state_after_split(seed: u64) {
 #[test]
 fn ranges_split_and_merge_automatically_unless_disabled() {
     with_cluster(54, |world| async move {
-        let request = |name: &str, split: &str| v1::CreateKeyspaceRequest {
-            geography: None,
-            name: name.to_owned(),
-            options: Some(strong("ordered")),
-            split: split.to_owned(),
-            together: None,
-            evict_above_bytes: None,
-        };
-        let until = Instant::now() + TIMEOUT;
-        let refused = world.gateways[0]
-            .admin()
-            .create_keyspace(request("w", "weekly"), until);
-        assert!(
-            refused
-                .await
-                .unwrap_err()
-                .to_string()
-                .contains("by-hand, auto, never")
-        );
+        let mut weekly = new_keyspace("w", strong("ordered"));
+        weekly.split = "weekly".to_owned();
+        let refused = world.create_keyspace(weekly).await.unwrap_err();
+        assert!(refused.contains("by-hand, auto, never"), "{refused}");
         for (name, split) in [(KEYSPACE, ""), ("whole", "by-hand")] {
-            let created = world.gateways[0]
-                .admin()
-                .create_keyspace(request(name, split), until);
-            created.await.unwrap();
-            world.await_catalog(name).await;
+            world.create_splitting(name, strong("ordered"), split).await;
         }
         let value = "v".repeat(1_000);
         for key in 0..400 {
@@ -472,12 +396,8 @@ fn ranges_split_and_merge_automatically_unless_disabled() {
         }
         // After most keys are deleted, the ranges merge.
         for key in (0..400).filter(|key| key % 100 > 0) {
-            let delete = Request::Delete(v1::DeleteRequest {
-                keyspace: KEYSPACE.to_owned(),
-                key: format!("{key:03}").into(),
-                ..v1::DeleteRequest::default()
-            });
-            world.request(0, delete).await.unwrap();
+            let delete = delete(KEYSPACE, &format!("{key:03}"));
+            world.call(0, delete).await;
         }
         let started = Instant::now();
         while ranges(&world, 0).len() > 1 {
@@ -515,46 +435,35 @@ fn check_batches(seed: u64) {
     with_cluster(seed, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         let world = Arc::new(world);
-        let stop = Arc::new(AtomicBool::new(false));
-        let writer = {
-            let (world, stop) = (world.clone(), stop.clone());
-            tokio::spawn(async move {
-                let mut turns = 0;
-                while !stop.load(Ordering::Relaxed) {
-                    turns += 1;
-                    let value = turns.to_string();
-                    let keys = ["10", "20", "40", "50"];
-                    let request = Request::Batch(v1::BatchRequest {
-                        keyspace: KEYSPACE.to_owned(),
-                        operations: keys.iter().map(|key| op_put(key, &value)).collect(),
-                        ..v1::BatchRequest::default()
-                    });
-                    let response = world.request(turns % 4, request).await.unwrap();
-                    let Response::Batch(written) = response else {
-                        panic!("{response:?}");
-                    };
-                    for (key, result) in keys.iter().zip(&written.results) {
-                        assert_eq!(result.error, None, "{key}, {turns}");
-                        let entry = world.get(1, get(KEYSPACE, key)).await.entry.unwrap();
-                        let expected = (value.clone().into(), result.revision);
-                        assert_eq!(
-                            (entry.value, entry.revision),
-                            expected,
-                            "lost batch write: {key}"
-                        );
-                    }
+        let writer = Workers::spawn(&world, [()], |world, (), stop| async move {
+            let mut turns = 0;
+            while !stop.is_set() {
+                turns += 1;
+                let value = turns.to_string();
+                let keys = ["10", "20", "40", "50"];
+                let puts = keys.iter().map(|key| op_put(key, &value));
+                let request = batch(KEYSPACE, puts.collect());
+                let written = world.call(turns % 4, request).await;
+                for (key, result) in keys.iter().zip(&written.results) {
+                    assert_eq!(result.error, None, "{key}, {turns}");
+                    let entry = world.call(1, get(KEYSPACE, key)).await.entry.unwrap();
+                    let expected = (value.clone().into(), result.revision);
+                    assert_eq!(
+                        (entry.value, entry.revision),
+                        expected,
+                        "lost batch write: {key}"
+                    );
                 }
-                turns
-            })
-        };
+            }
+            turns
+        });
         for at in ["30", "15", "45"] {
             split(&world, KEYSPACE, at).await;
         }
         for at in ["30", "45", "15"] {
             merge(&world, at).await;
         }
-        stop.store(true, Ordering::Relaxed);
-        let turns = writer.await.unwrap();
+        let turns = writer.finish().await[0];
         assert!(turns > 50, "{turns} batches");
     });
 }
@@ -594,21 +503,8 @@ fn a_node_that_missed_a_split_catches_up() {
             .unwrap();
         world.isolate(isolated);
         let gateway = (0..4).find(|node| *node != isolated && *node != 1).unwrap();
-        let until = Instant::now() + TIMEOUT;
-        let request = v1::SplitRangeRequest {
-            keyspace: KEYSPACE.to_owned(),
-            key: "20".into(),
-        };
-        while !world.gateways[gateway]
-            .admin()
-            .split_range(&request, until)
-            .await
-            .unwrap()
-            .done
-        {
-            assert!(Instant::now() < until);
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let poll = async || world.request_split(gateway, KEYSPACE, "20").await.unwrap();
+        assert!(holds_by(deadline(), 50, async || poll().await.done).await);
         for key in 0..40 {
             world
                 .put(gateway, KEYSPACE, &format!("{key:02}"), "after")
@@ -617,19 +513,12 @@ fn a_node_that_missed_a_split_catches_up() {
         world.network.heal();
         await_settled(&world).await;
         for key in 0..40 {
-            let request = v1::GetRequest {
-                consistency: crate::cluster::world::level("stale"),
-                ..get(KEYSPACE, &format!("{key:02}"))
+            let request = get(KEYSPACE, &format!("{key:02}")).at("stale");
+            let is_current = async || {
+                let response = world.call(isolated, request.clone()).await;
+                response.entry.is_some_and(|entry| entry.value == "after")
             };
-            let until = Instant::now() + TIMEOUT;
-            loop {
-                let response = world.get(isolated, request.clone()).await;
-                if response.entry.is_some_and(|entry| entry.value == "after") {
-                    break;
-                }
-                assert!(Instant::now() < until, "key {key}");
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
+            assert!(holds_by(deadline(), 20, is_current).await, "key {key}");
         }
     });
 }
@@ -649,7 +538,7 @@ fn colocated_keys_are_never_split_apart() {
             };
             world.gateways[0]
                 .admin()
-                .alter_keyspace(request, Instant::now() + TIMEOUT)
+                .alter_keyspace(request, deadline())
                 .await
         };
         split(&world, KEYSPACE, "1/5").await;
@@ -673,15 +562,7 @@ fn colocated_keys_are_never_split_apart() {
                 )
                 .await;
         }
-        let range_of = |key: String| {
-            let catalog = world.nodes[0].catalog();
-            catalog
-                .keyspace(KEYSPACE)
-                .unwrap()
-                .route(key.as_bytes())
-                .0
-                .id
-        };
+        let range_of = |key: String| world.range_of(KEYSPACE, &key);
         let spans = || [0, 1, 2].map(|part| ["", "~"].map(|key| range_of(format!("{part}/{key}"))));
         eventually("each has a range", || {
             spans().windows(2).all(|pair| pair[0] != pair[1])

@@ -6,14 +6,14 @@ use quorate_proto::etcd::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use quorate_proto::v1;
-use quorate_proto::v1::change_access_request::{Change, RoleGrant};
+use quorate_proto::v1::change_access_request::Change;
 use quorate_proto::v1::kv_client::KvClient;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
-use crate::cluster::access::{AuthCluster, with_token};
+use crate::cluster::access::{AuthCluster, connect, role_grant, with_token};
+use crate::requests::batch;
 
 struct WatchStream {
     requests: mpsc::UnboundedSender<WatchRequest>,
@@ -22,8 +22,7 @@ struct WatchStream {
 
 impl WatchStream {
     async fn open(guarded: &AuthCluster, token: &str) -> WatchStream {
-        let channel = Channel::from_shared(format!("http://{}", guarded.etcd)).unwrap();
-        let mut client = WatchClient::new(channel.connect().await.unwrap());
+        let mut client = WatchClient::new(connect(guarded.etcd).await);
         let (requests, receiver) = mpsc::unbounded_channel();
         let call = client.watch(with_token(token, UnboundedReceiverStream::new(receiver)));
         let responses = call.await.unwrap().into_inner();
@@ -78,15 +77,7 @@ fn cancelled_watches_do_not_count_against_their_stream() {
 
 #[test]
 fn revoking_a_permission_ends_a_stream_only_while_a_watch_needs_it() {
-    let reading = |prefix: &'static str| RoleGrant {
-        role: "own".to_owned(),
-        grant: Some(v1::Grant {
-            keyspace: "etcd".to_owned(),
-            prefix: prefix.into(),
-            permissions: vec![v1::Permission::Read.into()],
-            ..Default::default()
-        }),
-    };
+    let reading = |prefix| role_grant("own", "etcd", prefix, &[v1::Permission::Read]);
     AuthCluster::run(2, async |guarded| {
         guarded.change(Change::Grant(reading("a"))).await;
         guarded.change(Change::Grant(reading("b"))).await;
@@ -109,11 +100,7 @@ fn revoking_a_permission_ends_a_stream_only_while_a_watch_needs_it() {
 #[test]
 fn a_message_of_many_empty_entries_is_refused_before_it_is_decoded() {
     AuthCluster::run(3, async |guarded| {
-        let request = v1::BatchRequest {
-            keyspace: "default".to_owned(),
-            operations: vec![v1::Operation::default(); 200_000],
-            ..Default::default()
-        };
+        let request = batch("default", vec![v1::Operation::default(); 200_000]);
         let mut client = KvClient::new(guarded.channel().await);
         let status = client
             .batch(with_token(&guarded.root, request))

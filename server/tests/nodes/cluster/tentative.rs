@@ -3,15 +3,16 @@
 
 use std::collections::BTreeSet;
 
+use quorate_proto::v1;
 use quorate_proto::v1::watch_event::{Kind, State};
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::Reason;
 use tonic_types::StatusExt;
 
 use crate::cluster::merges::merge;
 use crate::cluster::splits::{KEYSPACE, await_settled, split};
 use crate::cluster::watches::{Watcher, start_watch, watch, watch_error};
-use crate::cluster::world::{TestCluster, eventually, level, put, with_cluster};
+use crate::cluster::world::{TestCluster, eventually, with_cluster};
+use crate::requests::{Leveled, ONE, delete, in_mode, put, text};
 
 fn tentative(keyspace: &str, prefix: &'static str) -> v1::WatchRequest {
     v1::WatchRequest {
@@ -28,30 +29,14 @@ async fn put_at(
     key: &str,
     value: &str,
 ) -> String {
-    let Request::Put(request) = put(keyspace, key, value) else {
-        panic!("expected a put");
-    };
-    let request = Request::Put(v1::PutRequest {
-        consistency: level("eventual:one"),
-        ..request
-    });
-    match world.request(node, request).await.unwrap() {
-        Response::Put(put) => put.dot,
-        other => panic!("{other:?}"),
-    }
+    world
+        .call(node, put(keyspace, key, value).at(ONE))
+        .await
+        .dot
 }
 
 async fn delete_at(world: &TestCluster, node: usize, keyspace: &str, key: &'static str) -> String {
-    let request = Request::Delete(v1::DeleteRequest {
-        keyspace: keyspace.to_owned(),
-        key: key.into(),
-        consistency: level("eventual:one"),
-        ..v1::DeleteRequest::default()
-    });
-    match world.request(node, request).await.unwrap() {
-        Response::Delete(delete) => delete.dot,
-        other => panic!("{other:?}"),
-    }
+    world.call(node, delete(keyspace, key).at(ONE)).await.dot
 }
 
 impl Watcher {
@@ -64,10 +49,7 @@ impl Watcher {
             if let Some(event) = self.events.iter().find(is_match) {
                 let entry = event.entry.as_ref().unwrap();
                 assert_eq!(entry.revision > 0, state == State::Committed);
-                return (
-                    event.kind(),
-                    String::from_utf8(entry.value.to_vec()).unwrap(),
-                );
+                return (event.kind(), text(&entry.value));
             }
             self.receive().await;
         }
@@ -84,9 +66,7 @@ impl Watcher {
 fn a_write_is_reported_when_visible_and_when_committed() {
     with_cluster(91, |world| async move {
         world.await_filled("default").await;
-        let leader = world.leader("default", "t/k").await;
-        let (holders, _) = world.replicas("default", "t/k");
-        let isolated = holders.into_iter().find(|at| *at != leader).unwrap();
+        let (leader, [isolated, _]) = world.followers("default", "t/k").await;
         let mut watcher = start_watch(&world, isolated, tentative("default", "t/")).await;
         let mut plain = start_watch(&world, isolated, watch("default", "t/")).await;
         world.isolate(isolated);
@@ -215,11 +195,7 @@ fn a_slow_reader_skips_only_tentative_events() {
 #[test]
 fn an_eventual_keyspace_reports_tentative_events() {
     with_cluster(93, |world| async move {
-        let options = v1::KeyspaceOptions {
-            mode: "eventual".to_owned(),
-            ..v1::KeyspaceOptions::default()
-        };
-        world.create("ev", options).await;
+        world.create("ev", in_mode("eventual")).await;
         let (holders, _) = world.replicas("ev", "e/k");
         assert!(holders.len() < world.nodes.len(), "one node must forward");
         let mut all = Vec::new();
@@ -250,16 +226,11 @@ fn an_eventual_keyspace_reports_tentative_events() {
 fn watch_options_unsupported_by_the_mode_are_rejected() {
     with_cluster(94, |world| async move {
         for (name, mode) in [("strong", "strong"), ("ev", "eventual")] {
-            let options = v1::KeyspaceOptions {
-                mode: mode.to_owned(),
-                ..v1::KeyspaceOptions::default()
-            };
-            world.create(name, options).await;
+            world.create(name, in_mode(mode)).await;
         }
         let etcd = v1::KeyspaceOptions {
-            mode: "strong".to_owned(),
             api: "etcd".to_owned(),
-            ..v1::KeyspaceOptions::default()
+            ..in_mode("strong")
         };
         world.create("etcd", etcd).await;
         let from = v1::WatchRequest {

@@ -2,23 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_gateway::GatewayError;
+use quorate_proto::v1;
 use quorate_proto::v1::expect::State;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_seeds::{any_seed_finds, fails_with};
 use quorate_types::planted::{Bug, Bugs, plant_in_thread};
 use quorate_types::{Effect, Reason};
 use tokio::time::Instant;
 
-use crate::cluster::keys::{expect, op_delete, op_get, op_put};
 use crate::cluster::splits::split;
 use crate::cluster::watches::{start_watch, watch};
-use crate::cluster::world::{
-    TIMEOUT, TestCluster, eventually, get, hashed, level, strong, with_cluster,
+use crate::cluster::world::{TestCluster, deadline, eventually, with_cluster};
+use crate::requests::{
+    Leveled, expect, get, hashed, op_delete, op_get, op_put, scan, strong, text, txn,
 };
+use crate::tasks::{Stop, Workers};
 
 const KEYSPACE: &str = "bank";
 const ACCOUNTS: usize = 12;
@@ -34,13 +35,6 @@ fn value_is(key: &str, value: &str) -> v1::Compare {
     v1::Compare {
         key: Bytes::copy_from_slice(key.as_bytes()),
         expect: expect(State::Value(Bytes::copy_from_slice(value.as_bytes()))),
-    }
-}
-
-pub async fn txn(world: &TestCluster, node: usize, request: v1::TxnRequest) -> v1::TxnResponse {
-    match world.request(node, Request::Txn(request)).await.unwrap() {
-        Response::Txn(done) => done,
-        other => panic!("{other:?}"),
     }
 }
 
@@ -69,25 +63,21 @@ fn all_or_nothing(seed: u64) {
         }
         for (node, compared) in [(1, "other"), (2, "old"), (3, "old")] {
             let holds = node == 2;
-            let done = txn(
-                &world,
-                node,
-                v1::TxnRequest {
-                    keyspace: KEYSPACE.to_owned(),
-                    compare: vec![value_is("a", compared), value_is("b", "old")],
-                    then: vec![
-                        op_get("c"),
-                        op_put("c", "new"),
-                        op_get("c"),
-                        op_delete("d"),
-                        op_put("a", "new"),
-                        op_delete("nothing"),
-                    ],
-                    otherwise: vec![op_get("a"), op_get("d"), op_get("nothing")],
-                    ..Default::default()
-                },
-            )
-            .await;
+            let request = v1::TxnRequest {
+                keyspace: KEYSPACE.to_owned(),
+                compare: vec![value_is("a", compared), value_is("b", "old")],
+                then: vec![
+                    op_get("c"),
+                    op_put("c", "new"),
+                    op_get("c"),
+                    op_delete("d"),
+                    op_put("a", "new"),
+                    op_delete("nothing"),
+                ],
+                otherwise: vec![op_get("a"), op_get("d"), op_get("nothing")],
+                ..Default::default()
+            };
+            let done = world.call(node, request).await;
             assert_eq!(done.succeeded, holds, "node {node}");
             let observed: Vec<(bool, Option<String>)> = done
                 .results
@@ -161,10 +151,10 @@ fn a_retried_transaction_applies_once_with_the_same_results() {
             }),
             ..Default::default()
         };
-        let first = txn(&world, 0, request.clone()).await;
+        let first = world.call(0, request.clone()).await;
         assert!(first.succeeded);
         world.put(0, KEYSPACE, "b", "newer").await;
-        let again = txn(&world, 3, request).await;
+        let again = world.call(3, request).await;
         assert_eq!(
             (again.succeeded, again.revision, &again.results),
             (true, first.revision, &first.results)
@@ -190,17 +180,14 @@ fn a_transaction_over_quota_in_one_range_writes_nothing() {
             // Wait until each range has its share of the quota.
             tokio::time::sleep(Duration::from_secs(1)).await;
             let keys = ["a", "b", "c", "d", "e"];
-            let all = |value: &str, large: &str| v1::TxnRequest {
-                keyspace: keyspace.to_owned(),
-                then: keys
-                    .map(|key| op_put(key, &value.repeat(if key == large { 1_000 } else { 1 })))
-                    .into(),
-                ..Default::default()
+            let all = |value: &str, large: &str| {
+                let put = |key| op_put(key, &value.repeat(if key == large { 1_000 } else { 1 }));
+                txn(keyspace, keys.map(put).into())
             };
-            assert!(txn(&world, 0, all("x", "")).await.succeeded);
+            assert!(world.call(0, all("x", "")).await.succeeded);
             // Exceed the quota in the home range and in each of the others.
             for large in keys {
-                let refused = world.request(0, Request::Txn(all("y", large))).await;
+                let refused = world.request(0, all("y", large)).await;
                 assert_eq!(refused.unwrap_err().reason(), Some(Reason::QuotaExceeded));
             }
             for key in keys {
@@ -213,24 +200,20 @@ fn a_transaction_over_quota_in_one_range_writes_nothing() {
 
 /// An account's balance as text and as a number, or `None` if it cannot be read now.
 async fn amount(world: &TestCluster, node: usize, key: &str) -> Option<(String, u64)> {
-    let request = Request::Get(get(KEYSPACE, key));
-    let Ok(Response::Get(got)) = world
-        .request_with_timeout(node, REQUEST_TIMEOUT, request)
-        .await
-    else {
-        return None;
-    };
-    let value = String::from_utf8(got.entry?.value.to_vec()).unwrap();
+    let request = get(KEYSPACE, key);
+    let got = world.request_with_timeout(node, REQUEST_TIMEOUT, request);
+    let got = got.await.ok()?;
+    let value = text(&got.entry?.value);
     let money = value.parse().unwrap();
     Some((value, money))
 }
 
 /// Makes transfers, conditional on the balances read, until stopped. Returns how many succeeded and how
 /// many have an unknown outcome.
-async fn transfer(world: Arc<TestCluster>, node: usize, stop: Arc<AtomicBool>) -> (u64, u64) {
+async fn transfer(world: Arc<TestCluster>, node: usize, stop: Stop) -> (u64, u64) {
     let (mut done, mut unknown) = (0, 0);
     let mut turn = node;
-    while !stop.load(Ordering::Relaxed) {
+    while !stop.is_set() {
         turn += 1;
         let from = account(turn * 5 % ACCOUNTS);
         let to = account((turn * 7 + 1 + node) % ACCOUNTS);
@@ -256,47 +239,34 @@ async fn transfer(world: Arc<TestCluster>, node: usize, stop: Arc<AtomicBool>) -
             ..Default::default()
         };
         match world
-            .request_with_timeout(node, REQUEST_TIMEOUT, Request::Txn(request))
+            .request_with_timeout(node, REQUEST_TIMEOUT, request)
             .await
         {
-            Ok(Response::Txn(response)) => done += u64::from(response.succeeded),
-            Ok(other) => panic!("{other:?}"),
+            Ok(response) => done += u64::from(response.succeeded),
             Err(error) => unknown += u64::from(error.effect() == Effect::Unknown),
         }
     }
     (done, unknown)
 }
 
-async fn scan_page(
-    world: &TestCluster,
-    node: usize,
-    scan: v1::ScanRequest,
-) -> Result<v1::ScanResponse, GatewayError> {
-    match world
-        .request_with_timeout(node, REQUEST_TIMEOUT, Request::Scan(scan))
-        .await?
-    {
-        Response::Scan(page) => Ok(page),
-        other => panic!("{other:?}"),
-    }
-}
-
 /// The total balance in one snapshot.
 async fn sum(world: &TestCluster, node: usize, read_at: &str) -> Result<u64, GatewayError> {
     let scan = v1::ScanRequest {
-        keyspace: KEYSPACE.to_owned(),
-        consistency: level(read_at),
         limit: 5,
-        ..Default::default()
+        ..scan(KEYSPACE, "").at(read_at)
     };
-    let mut page = scan_page(world, node, scan.clone()).await?;
+    let mut page = world
+        .request_with_timeout(node, REQUEST_TIMEOUT, scan.clone())
+        .await?;
     let mut rows = std::mem::take(&mut page.entries);
     while !page.next_page_token.is_empty() {
         let next = v1::ScanRequest {
             page_token: page.next_page_token,
             ..scan.clone()
         };
-        page = scan_page(world, node, next).await?;
+        page = world
+            .request_with_timeout(node, REQUEST_TIMEOUT, next)
+            .await?;
         rows.append(&mut page.entries);
     }
     assert_eq!(rows.len(), ACCOUNTS);
@@ -315,10 +285,7 @@ fn check_total_balance<Meanwhile>(
     Meanwhile: Future<Output = ()>,
 {
     with_cluster(seed, |world| async move {
-        // Skew the clocks.
-        for (clock, offset) in world.clocks.iter().zip([-150_000, 0, 200_000, 90_000]) {
-            clock.set_offset(offset);
-        }
+        world.skew_clocks([-150_000, 0, 200_000, 90_000]);
         world.create(KEYSPACE, options).await;
         for number in 0..ACCOUNTS {
             let amount = INITIAL_BALANCE.to_string();
@@ -328,39 +295,32 @@ fn check_total_balance<Meanwhile>(
         tokio::time::sleep(Duration::from_secs(1)).await;
         let mut watcher = start_watch(&world, 2, watch(KEYSPACE, "")).await;
         let world = Arc::new(world);
-        let stop = Arc::new(AtomicBool::new(false));
-        let transfers: Vec<_> = (0..4)
-            .map(|node| tokio::spawn(transfer(world.clone(), node, stop.clone())))
-            .collect();
-        let reader = {
-            let (world, stop) = (world.clone(), stop.clone());
-            tokio::spawn(async move {
-                let mut snapshots = 0;
-                while !stop.load(Ordering::Relaxed) {
-                    // A linearizable scan verifies its snapshot. A stale one relies on the closed timestamps.
-                    let read_at = ["linearizable", "stale"][snapshots / 4 % 2];
-                    let Ok(total) = sum(&world, snapshots % 4, read_at).await else {
-                        tokio::time::sleep(Duration::from_millis(20)).await;
-                        continue;
-                    };
-                    assert_eq!(
-                        total,
-                        INITIAL_BALANCE * ACCOUNTS as u64,
-                        "partial transfer: snapshot {snapshots}"
-                    );
-                    snapshots += 1;
-                }
-                snapshots
-            })
-        };
+        let transfers = Workers::spawn(&world, 0..4, transfer);
+        let reader = Workers::spawn(&world, [()], |world, (), stop| async move {
+            let mut snapshots = 0;
+            while !stop.is_set() {
+                // A linearizable scan verifies its snapshot. A stale one relies on the closed timestamps.
+                let read_at = ["linearizable", "stale"][snapshots / 4 % 2];
+                let Ok(total) = sum(&world, snapshots % 4, read_at).await else {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                    continue;
+                };
+                assert_eq!(
+                    total,
+                    INITIAL_BALANCE * ACCOUNTS as u64,
+                    "partial transfer: snapshot {snapshots}"
+                );
+                snapshots += 1;
+            }
+            snapshots
+        });
         meanwhile(world.clone()).await;
-        stop.store(true, Ordering::Relaxed);
+        reader.stop.set();
         let (mut done, mut unknown) = (0, 0);
-        for one in transfers {
-            let (more_done, more_unknown) = one.await.unwrap();
+        for (more_done, more_unknown) in transfers.finish().await {
             (done, unknown) = (done + more_done, unknown + more_unknown);
         }
-        let snapshots = reader.await.unwrap();
+        let snapshots = reader.finish().await[0];
         println!("{done} transfers, {unknown} unknown, {snapshots} snapshots");
         assert!(done > 50 && snapshots > 0, "{done} and {snapshots}");
         await_settled(&world).await;
@@ -370,15 +330,9 @@ fn check_total_balance<Meanwhile>(
             "partial transfer"
         );
         // The watch delivers both events of each transfer exactly once, with the same revision.
-        let until = Instant::now() + TIMEOUT;
-        let last = v1::TxnRequest {
-            keyspace: KEYSPACE.to_owned(),
-            then: (0..ACCOUNTS)
-                .map(|one| op_put(&account(one), "end"))
-                .collect(),
-            ..Default::default()
-        };
-        let last = txn(&world, 0, last).await.revision;
+        let until = deadline();
+        let puts = (0..ACCOUNTS).map(|one| op_put(&account(one), "end"));
+        let last = world.call(0, txn(KEYSPACE, puts.collect())).await.revision;
         let is_last =
             |event: &v1::WatchEvent| event.entry.as_ref().is_some_and(|one| one.revision == last);
         while watcher.events.iter().filter(|one| is_last(one)).count() < ACCOUNTS {
@@ -443,17 +397,16 @@ fn an_isolated_gateway_leaves_no_locks() {
 
 /// Runs seeds with a planted bug until one fails with `symptom` in its message.
 pub fn assert_bug_detected(bug: Bug, symptom: &str, seeds: u64, run_seed: impl Fn(u64)) {
-    let detecting_seed = (0..seeds).find(|seed| {
+    let is_detected = any_seed_finds(0..seeds, |seed| {
         plant_in_thread(bug.into());
-        let is_detected = quorate_seeds::fails_with(symptom, || run_seed(*seed));
+        let is_detected = fails_with(symptom, || run_seed(seed));
         plant_in_thread(Bugs::default());
-        is_detected
+        is_detected.then(|| symptom.to_owned())
     });
     assert!(
-        detecting_seed.is_some(),
+        is_detected,
         "{bug:?} did not cause {symptom:?} in {seeds} seeds"
     );
-    println!("seed {}", detecting_seed.unwrap_or_default());
 }
 
 #[test]
@@ -516,38 +469,29 @@ fn a_writer_is_not_starved_by_comparisons_of_its_key() {
         world.create(KEYSPACE, strong("hash(8)")).await;
         world.put(0, KEYSPACE, "lock", "0").await;
         let world = Arc::new(world);
-        let stop = Arc::new(AtomicBool::new(false));
-        let fenced = (0..12).map(|client: usize| {
-            let (world, stop) = (world.clone(), stop.clone());
-            tokio::spawn(async move {
-                let mut done = 0;
-                while !stop.load(Ordering::Relaxed) {
-                    let request = v1::TxnRequest {
-                        keyspace: KEYSPACE.to_owned(),
-                        compare: vec![v1::Compare {
-                            key: "lock".into(),
-                            expect: expect(State::Present(true)),
-                        }],
-                        then: vec![op_put(&format!("key{client}"), "x")],
-                        ..Default::default()
-                    };
-                    done += u64::from(txn(&world, client % 4, request).await.succeeded);
-                }
-                done
-            })
+        let fenced = Workers::spawn(&world, 0..12, |world, client: usize, stop| async move {
+            let mut done = 0;
+            while !stop.is_set() {
+                let request = v1::TxnRequest {
+                    keyspace: KEYSPACE.to_owned(),
+                    compare: vec![v1::Compare {
+                        key: "lock".into(),
+                        expect: expect(State::Present(true)),
+                    }],
+                    then: vec![op_put(&format!("key{client}"), "x")],
+                    ..Default::default()
+                };
+                done += u64::from(world.call(client % 4, request).await.succeeded);
+            }
+            done
         });
-        let fenced: Vec<_> = fenced.collect();
         for turn in 0..20 {
             let started = Instant::now();
             world.put(turn % 4, KEYSPACE, "lock", "1").await;
             assert!(started.elapsed() < Duration::from_millis(300));
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        stop.store(true, Ordering::Relaxed);
-        let mut done = 0;
-        for one in fenced {
-            done += one.await.unwrap();
-        }
+        let done: u64 = fenced.finish().await.iter().sum();
         assert!(done > 200, "{done}");
         await_settled(&world).await;
     });

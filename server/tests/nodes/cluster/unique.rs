@@ -12,11 +12,11 @@ use quorate_types::planted::Bug;
 use tonic::Code;
 
 use crate::cluster::indexes::{build, by_town, drop_index, in_town, query, query_all};
-use crate::cluster::keys::{op_delete, op_put};
 use crate::cluster::merges::merge;
 use crate::cluster::splits::{KEYSPACE, split};
 use crate::cluster::transactions::assert_bug_detected;
-use crate::cluster::world::{TestCluster, put, strong, with_cluster};
+use crate::cluster::world::{TestCluster, with_cluster};
+use crate::requests::{Call, batch, op_delete, op_put, put, scan, strong, txn};
 
 fn unique() -> v1::Index {
     v1::Index {
@@ -26,15 +26,11 @@ fn unique() -> v1::Index {
 }
 
 fn put_town(key: &str, town: &str) -> Request {
-    put(KEYSPACE, key, &in_town(town))
+    put(KEYSPACE, key, &in_town(town)).untyped()
 }
 
 fn transaction(then: Vec<v1::Operation>) -> Request {
-    Request::Txn(v1::TxnRequest {
-        keyspace: KEYSPACE.to_owned(),
-        then,
-        ..v1::TxnRequest::default()
-    })
+    txn(KEYSPACE, then).untyped()
 }
 
 /// Whether a write succeeded. If not, asserts that it was rejected as a duplicate.
@@ -50,11 +46,8 @@ fn succeeded<T>(result: Result<T, GatewayError>) -> bool {
 
 /// Checks with a scan, which does not depend on the index.
 async fn has_duplicates(world: &TestCluster) -> bool {
-    let request = v1::ScanRequest {
-        keyspace: KEYSPACE.to_owned(),
-        ..v1::ScanRequest::default()
-    };
-    let rows = world.scan(0, request).await.unwrap().entries;
+    let request = scan(KEYSPACE, "");
+    let rows = world.call(0, request).await.entries;
     let towns: BTreeSet<_> = rows.iter().map(|row| &row.value).collect();
     towns.len() < rows.len()
 }
@@ -66,11 +59,7 @@ fn a_released_term_can_be_reused_and_two_keys_can_swap() {
             world.create(KEYSPACE, strong(partitioning)).await;
             build(&world, KEYSPACE, unique()).await;
             let moving = |key, town| op_put(key, &in_town(town));
-            let batch = Request::Batch(v1::BatchRequest {
-                keyspace: KEYSPACE.to_owned(),
-                operations: vec![moving("e", "y")],
-                ..v1::BatchRequest::default()
-            });
+            let batch = batch(KEYSPACE, vec![moving("e", "y")]).untyped();
             let steps = [
                 (put_town("a", "x"), true),
                 (put_town("a", "x"), true),
@@ -84,8 +73,8 @@ fn a_released_term_can_be_reused_and_two_keys_can_swap() {
                 (put_town("a", "w"), true),
                 (put_town("c", "y"), true),
                 // Values without a term are no duplicates.
-                (put(KEYSPACE, "f", "{}"), true),
-                (put(KEYSPACE, "g", "{}"), true),
+                (put(KEYSPACE, "f", "{}").untyped(), true),
+                (put(KEYSPACE, "g", "{}").untyped(), true),
             ];
             for (step, (request, is_done)) in steps.into_iter().enumerate() {
                 let result = world.request(step % 4, request).await;

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_cluster::catalog::next_epoch;
 use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion, SETTING_VERSION};
-use quorate_proto::v1;
-use tokio::time::Instant;
 
-use crate::cluster::world::{TIMEOUT, TestCluster, eventually, strong, with_cluster};
+use crate::cluster::world::{TestCluster, deadline, eventually, with_cluster};
+use crate::requests::strong;
+use crate::tasks::retry;
 
 const KEYSPACE: &str = "orders";
 /// A cluster version that does not support splits.
@@ -18,7 +17,7 @@ const AUTO_UPGRADE_WAIT: Duration = Duration::from_secs(30);
 
 /// Rewrites the catalog as an older release would have left it.
 pub async fn set_cluster_version(world: &TestCluster, version: ClusterVersion) {
-    let updated = world.nodes[0].update_catalog(Instant::now() + TIMEOUT, |base| {
+    let updated = world.nodes[0].update_catalog(deadline(), |base| {
         let mut next = next_epoch(base);
         next.settings.remove("founded-at-version");
         next.settings
@@ -29,21 +28,15 @@ pub async fn set_cluster_version(world: &TestCluster, version: ClusterVersion) {
 }
 
 async fn split(world: &TestCluster) -> Result<(), String> {
-    let request = v1::SplitRangeRequest {
-        keyspace: KEYSPACE.to_owned(),
-        key: Bytes::from_static(b"m"),
-    };
-    let begun = world.gateways[0]
-        .admin()
-        .split_range(&request, Instant::now() + TIMEOUT);
-    begun.await.map(drop).map_err(|error| error.to_string())
+    let begun = world.request_split(0, KEYSPACE, "m").await;
+    begun.map(drop).map_err(|error| error.to_string())
 }
 
 #[test]
 fn new_features_are_enabled_only_by_finishing_the_upgrade() {
     with_cluster(95, |world| async move {
         let version = || world.nodes[0].catalog().cluster_version();
-        eventually("the version is raised", || version() == CLUSTER_VERSION).await;
+        world.await_current_version().await;
         world.create(KEYSPACE, strong("ordered")).await;
         set_cluster_version(&world, OLD_VERSION).await;
         tokio::time::sleep(AUTO_UPGRADE_WAIT).await;
@@ -56,20 +49,11 @@ fn new_features_are_enabled_only_by_finishing_the_upgrade() {
             !world.nodes[0].peer_reachable(quorate_types::NodeId(4))
         })
         .await;
-        let finish = async || {
-            world.gateways[0]
-                .admin()
-                .finish_upgrade(Instant::now() + TIMEOUT)
-                .await
-        };
+        let finish = async || world.gateways[0].admin().finish_upgrade(deadline()).await;
         let refused = finish().await.unwrap_err().to_string();
         assert!(refused.contains("node 4"), "{refused}");
         world.network.heal();
-        let begin = Instant::now();
-        while let Err(error) = finish().await {
-            assert!(begin.elapsed() < TIMEOUT, "{error}");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        retry(deadline(), 100, &finish).await.unwrap();
         assert_eq!(version(), CLUSTER_VERSION);
         assert_eq!(finish().await.unwrap(), CLUSTER_VERSION, "again");
         split(&world).await.unwrap();
@@ -83,7 +67,7 @@ fn keyspaces_that_share_an_incarnation_are_repaired() {
         world.create(KEYSPACE, strong("ordered")).await;
         world.put(0, "link.east.0000002a", "progress", "1").await;
         let shared = world.nodes[0].catalog().keyspaces()[2].incarnation;
-        let updated = world.nodes[0].update_catalog(Instant::now() + TIMEOUT, |base| {
+        let updated = world.nodes[0].update_catalog(deadline(), |base| {
             let mut next = next_epoch(base);
             next.keyspaces[1].incarnation = shared;
             Ok(next)

@@ -8,11 +8,11 @@ use quorate_proto::v1::access_client::AccessClient;
 use quorate_proto::v1::change_access_request::{Change, SetLimits};
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::watch_client::WatchClient;
-use quorate_proto::v1::{self, UserLimits, operation};
+use quorate_proto::v1::{self, UserLimits};
 use tonic::Code;
 
 use crate::cluster::access::{AuthCluster, with_token};
-use crate::cluster::world::get;
+use crate::requests::{batch, get, op_get};
 
 async fn limit(guarded: &AuthCluster, user: &str, requests: u64, bytes: u64) {
     let limits = Some(UserLimits {
@@ -52,14 +52,7 @@ fn rate_limits_affect_only_their_user() {
             limit(&guarded, case, requests, bytes).await;
             match case {
                 "batch" => {
-                    let operation = Some(operation::Operation::Get(operation::Get {
-                        key: "k".into(),
-                    }));
-                    let batch = v1::BatchRequest {
-                        keyspace: "default".to_owned(),
-                        operations: vec![v1::Operation { operation }; 1000],
-                        ..Default::default()
-                    };
+                    let batch = batch("default", vec![op_get("k"); 1000]);
                     kv.batch(with_token(token, batch)).await.unwrap();
                 }
                 "get" => drop(

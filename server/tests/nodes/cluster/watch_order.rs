@@ -4,15 +4,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_proto::v1;
-use quorate_types::NodeId;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::keys::op_put;
 use crate::cluster::merges::merge;
 use crate::cluster::splits::{KEYSPACE, await_settled, split};
-use crate::cluster::transactions::txn;
 use crate::cluster::watches::{Watcher, start_watch, watch};
-use crate::cluster::world::{TIMEOUT, TestCluster, hashed, strong, with_cluster};
+use crate::cluster::world::{TIMEOUT, TestCluster, with_cluster};
+use crate::requests::{hashed, op_put, strong, txn};
 
 /// A revision and a key.
 type Change = (u64, String);
@@ -34,12 +32,9 @@ async fn create_two_ranges(world: &TestCluster) {
 
 /// Writes the keys in one transaction.
 async fn write(world: &TestCluster, keys: &[&str], value: &str) -> Vec<Change> {
-    let request = v1::TxnRequest {
-        keyspace: KEYSPACE.to_owned(),
-        then: keys.iter().map(|key| op_put(key, value)).collect(),
-        ..v1::TxnRequest::default()
-    };
-    let revision = txn(world, 0, request).await.receipt.unwrap().revision;
+    let puts = keys.iter().map(|key| op_put(key, value));
+    let request = txn(KEYSPACE, puts.collect());
+    let revision = world.call(0, request).await.receipt.unwrap().revision;
     keys.iter().map(|key| (revision, key.to_string())).collect()
 }
 
@@ -219,9 +214,7 @@ fn only_a_per_range_watch_continues_while_one_range_has_no_majority() {
             ..watch_from(0)
         };
         let mut per_range = start_watch(&world, 0, request).await;
-        world
-            .network
-            .partition(&[1, 2].map(NodeId), &[3, 4].map(NodeId));
+        world.partition(&[0, 1], &[2, 3]);
         let timeout = Duration::from_secs(10);
         let errors = tokio::join!(
             ordered.error_within(timeout),

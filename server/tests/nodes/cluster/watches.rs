@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 
 use futures::StreamExt;
 use quorate_gateway::{WATCHES_PER_CONNECTION_MAX, WatchService};
+use quorate_proto::v1;
 use quorate_proto::v1::watch_event::Kind;
 use quorate_proto::v1::watch_server::Watch;
-use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::Reason;
 use tonic_types::StatusExt;
 
-use crate::cluster::world::{TIMEOUT, TestCluster, eventually, hashed, with_cluster};
+use crate::cluster::world::{TIMEOUT, TestCluster, deadline, eventually, with_cluster};
+use crate::requests::{delete, hashed, in_mode, op_delete, op_put, text, txn};
+use crate::tasks::retry;
 
 pub fn watch(keyspace: &str, prefix: &'static str) -> v1::WatchRequest {
     v1::WatchRequest {
@@ -58,6 +60,10 @@ impl Watcher {
     pub async fn receive(&mut self) {
         let next = tokio::time::timeout(TIMEOUT, self.messages.next()).await;
         let message = next.expect("timed out").expect("a message").unwrap();
+        self.record(message);
+    }
+
+    fn record(&mut self, message: v1::WatchResponse) {
         self.events.extend(message.events);
         self.settled.extend(message.settled);
         self.skipped += message.tentative_skipped;
@@ -96,10 +102,6 @@ impl Watcher {
     }
 }
 
-fn text(bytes: &[u8]) -> &str {
-    std::str::from_utf8(bytes).unwrap()
-}
-
 /// Formats an event as `key=value` or `-key`, followed by `<value` for the previous value.
 fn format_event(event: &v1::WatchEvent) -> String {
     let entry = event.entry.as_ref().unwrap();
@@ -115,23 +117,14 @@ fn format_event(event: &v1::WatchEvent) -> String {
     format!("{now}{before}{omitted}")
 }
 
-async fn delete(world: &TestCluster, keyspace: &str, key: &'static str) {
-    let request = v1::DeleteRequest {
-        keyspace: keyspace.to_owned(),
-        key: key.into(),
-        ..v1::DeleteRequest::default()
-    };
-    world.request(0, Request::Delete(request)).await.unwrap();
-}
-
 async fn write_some(world: &TestCluster, keyspace: &str) -> (u64, u64) {
     let first = world.put(0, keyspace, "k1", "a").await.revision;
     world.put(1, keyspace, "other", "x").await;
     world.put(2, keyspace, "k2", "b").await;
     world.put(3, keyspace, "k1", "c").await;
-    delete(world, keyspace, "k1").await;
+    world.call(0, delete(keyspace, "k1")).await;
     // Deleting a missing key produces no event.
-    delete(world, keyspace, "k1").await;
+    world.call(0, delete(keyspace, "k1")).await;
     let last = world.put(0, keyspace, "k1", "d").await.revision;
     (first, last)
 }
@@ -265,31 +258,14 @@ fn keys_intervals_and_filters() {
 fn a_batch_reports_each_key_once() {
     with_cluster(74, |world| async move {
         let mut watcher = start_watch(&world, 2, watch("default", "b/")).await;
-        let put = |key: &'static str, value: &'static str| v1::Operation {
-            operation: Some(v1::operation::Operation::Put(v1::operation::Put {
-                key: key.into(),
-                value: value.into(),
-                ttl_ms: 0,
-                lease: 0,
-            })),
-        };
-        let remove = |key: &'static str| v1::Operation {
-            operation: Some(v1::operation::Operation::Delete(v1::operation::Delete {
-                key: key.into(),
-            })),
-        };
         let then = vec![
-            put("b/2", "x"),
-            put("b/1", "y"),
-            remove("b/3"),
-            put("b/4", "z"),
+            op_put("b/2", "x"),
+            op_put("b/1", "y"),
+            op_delete("b/3"),
+            op_put("b/4", "z"),
         ];
-        let request = v1::TxnRequest {
-            keyspace: "default".to_owned(),
-            then,
-            ..v1::TxnRequest::default()
-        };
-        world.request(0, Request::Txn(request)).await.unwrap();
+        let request = txn("default", then);
+        world.call(0, request).await;
         let last = world.put(0, "default", "b/9", "end").await.revision;
         let wanted = ["b/1=y", "b/2=x", "b/4=z", "b/9=end"];
         assert_eq!(watcher.events_until(last).await, wanted);
@@ -345,10 +321,7 @@ pub async fn watch_error(world: &TestCluster, request: v1::WatchRequest) -> toni
 fn invalid_watch_requests_are_rejected() {
     with_cluster(76, |world| async move {
         let written = world.put(0, "default", "k", "v").await.revision;
-        let eventual = v1::KeyspaceOptions {
-            mode: "eventual".to_owned(),
-            ..v1::KeyspaceOptions::default()
-        };
+        let eventual = in_mode("eventual");
         world.create("ev", eventual).await;
         let default = || watch("default", "k");
         let position = |range| v1::WatchPosition {
@@ -356,10 +329,8 @@ fn invalid_watch_requests_are_rejected() {
             revision: written,
             key: None,
         };
-        let range = world.nodes[0].catalog().keyspace("default").unwrap().ranges[0]
-            .id
-            .0;
-        let range_id = quorate_types::RangeId(range);
+        let range_id = world.range_of("default", "k");
+        let range = range_id.0;
         let floors = || world.nodes.iter().filter_map(|node| node.group(range_id));
         eventually("old versions are collected", || {
             floors().all(|group| group.table().floor() > 5)
@@ -480,15 +451,10 @@ fn the_watch_limit_counts_only_open_watches() {
         assert_eq!(info.reason, Reason::Overloaded.as_str());
         assert!(status.message().contains("another connection"), "{status}");
         all.clear();
-        let deadline = tokio::time::Instant::now() + TIMEOUT;
         let service = WatchService::new(world.gateways[0].watches().clone());
-        while let Err(status) = service
-            .watch(tonic::Request::new(watch("default", "k")))
-            .await
-        {
-            assert!(tokio::time::Instant::now() < deadline, "{status}");
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
+        let request = || tonic::Request::new(watch("default", "k"));
+        let open = async || service.watch(request()).await.map(drop);
+        retry(deadline(), 10, open).await.unwrap();
     });
 }
 
@@ -522,9 +488,7 @@ fn a_dropped_keyspace_ends_its_watches() {
 #[test]
 fn a_watch_continues_after_a_partition() {
     with_cluster(79, |world| async move {
-        let leader = world.leader("default", "c").await;
-        let (holders, _) = world.replicas("default", "c");
-        let follower = holders.into_iter().find(|it| *it != leader).unwrap();
+        let (leader, [follower, _]) = world.followers("default", "c").await;
         let mut watcher = start_watch(&world, follower, watch("default", "c/")).await;
         world.put(leader, "default", "c/1", "a").await;
         world.isolate(follower);
@@ -534,13 +498,7 @@ fn a_watch_continues_after_a_partition() {
         while watcher.complete < last {
             let next = tokio::time::timeout(TIMEOUT, watcher.messages.next()).await;
             match next.unwrap().unwrap() {
-                Ok(message) => {
-                    watcher.events.extend(message.events);
-                    watcher.complete = message.complete_revision;
-                    for position in message.positions {
-                        watcher.positions.insert(position.range, position);
-                    }
-                }
+                Ok(message) => watcher.record(message),
                 Err(status) => {
                     assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
                     let resumed = watcher.resumed(&watch("default", "c/"));

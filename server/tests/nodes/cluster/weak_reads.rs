@@ -2,30 +2,19 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_types::NodeId;
+use quorate_simulate::node_index;
 use tokio::time::sleep;
 
 use crate::cluster::indexes::{build, by_town, in_town, query};
 use crate::cluster::moves::{holders, move_replica};
 use crate::cluster::splits::{KEYSPACE, await_settled, split};
-use crate::cluster::world::{TestCluster, eventually, get, hashed, level, strong, with_cluster};
+use crate::cluster::world::{TestCluster, eventually, with_cluster};
+use crate::requests::{Leveled, NEW_SESSION, get, hashed, scan, strong};
 
-/// A level, in a new session.
-fn in_session(text: &str) -> Option<v1::Consistency> {
-    level(text).map(|it| v1::Consistency {
-        session_token: Bytes::from_static(&[0]),
-        ..it
-    })
-}
-
+/// A scan at a level, in a new session.
 fn scan_at(text: &str) -> v1::ScanRequest {
-    v1::ScanRequest {
-        keyspace: KEYSPACE.to_owned(),
-        consistency: in_session(text),
-        ..v1::ScanRequest::default()
-    }
+    scan(KEYSPACE, "").at(text).in_session(&NEW_SESSION)
 }
 
 /// Creates a keyspace with an index, a history of 5 s, and the keys `a` and `z`.
@@ -56,17 +45,14 @@ async fn keep_writing(world: &TestCluster, key: &str) {
 
 /// Checks that a scan, an index query and an aggregate each find `keys` keys. Returns their revisions.
 async fn check_reads(world: &TestCluster, node: usize, text: &str, keys: usize) -> Vec<u64> {
+    let aggregate = v1::AggregateRequest {
+        keyspace: KEYSPACE.to_owned(),
+        ..v1::AggregateRequest::default()
+    };
     let requests = [
         Request::Scan(scan_at(text)),
-        Request::Query(v1::QueryRequest {
-            consistency: in_session(text),
-            ..query(KEYSPACE, "", text)
-        }),
-        Request::Aggregate(v1::AggregateRequest {
-            keyspace: KEYSPACE.to_owned(),
-            consistency: in_session(text),
-            ..v1::AggregateRequest::default()
-        }),
+        Request::Query(query(KEYSPACE, "", text).in_session(&NEW_SESSION)),
+        Request::Aggregate(aggregate.at(text).in_session(&NEW_SESSION)),
     ];
     let mut revisions = Vec::new();
     for request in requests {
@@ -124,9 +110,7 @@ fn ranges_without_a_common_revision_are_read_without_a_snapshot() {
         create(&world, hashed(8)).await;
         sleep(Duration::from_secs(2)).await;
         // Only some of the ranges keep their majority, and their history moves on.
-        world
-            .network
-            .partition(&[1, 2].map(NodeId), &[3, 4].map(NodeId));
+        world.partition(&[0, 1], &[2, 3]);
         let writable = (0..100).map(|number| number.to_string()).find(|key| {
             let (replicas, _) = world.replicas(KEYSPACE, key);
             replicas.iter().filter(|node| **node < 2).count() == 2
@@ -145,7 +129,7 @@ fn a_replica_that_is_moving_in_reports_no_key_as_absent() {
         sleep(Duration::from_secs(1)).await;
         world.network.set_base_latency(Duration::from_millis(10));
         let (range, held, free) = holders(&world, KEYSPACE);
-        let node = free.0 as usize - 1;
+        let node = node_index(free);
         let is_filling = || {
             world.nodes[node]
                 .group(range)
@@ -155,12 +139,9 @@ fn a_replica_that_is_moving_in_reports_no_key_as_absent() {
             eventually("the new replica is open", is_filling).await;
             let world = &world;
             let reads = ["stale", "session", "bounded:60000"].map(|text| async move {
-                let request = v1::GetRequest {
-                    consistency: in_session(text),
-                    ..get(KEYSPACE, "z")
-                };
+                let request = get(KEYSPACE, "z").at(text).in_session(&NEW_SESSION);
                 let (got, _) =
-                    tokio::join!(world.get(node, request), check_reads(world, node, text, 2));
+                    tokio::join!(world.call(node, request), check_reads(world, node, text, 2));
                 assert!(got.found, "{text}");
             });
             futures::future::join_all(reads).await;
@@ -189,11 +170,8 @@ fn a_replica_that_missed_the_creation_of_its_range_reports_no_key_as_absent() {
         };
         tokio::join!(world.create(KEYSPACE, hashed(4)), fill);
         for turn in 0..400 {
-            let request = v1::GetRequest {
-                consistency: level("stale"),
-                ..get(KEYSPACE, &(32 + turn % 8).to_string())
-            };
-            if let Ok(Response::Get(got)) = world.request(3, Request::Get(request)).await {
+            let request = get(KEYSPACE, &(32 + turn % 8).to_string()).at("stale");
+            if let Ok(got) = world.request(3, request).await {
                 assert!(got.found, "turn {turn}: {:?}", got.receipt);
             }
             sleep(Duration::from_millis(2)).await;
@@ -218,7 +196,7 @@ fn every_page_states_the_level_and_bound_of_its_snapshot() {
                 ..scan_at("bounded:1000 > stale")
             };
             for _ in 0..2 {
-                let page = world.scan(node, request.clone()).await.unwrap();
+                let page = world.call(node, request.clone()).await;
                 let receipt = page.receipt.unwrap();
                 assert_eq!(receipt.level.unwrap().level(), expected, "{receipt:?}");
                 assert!(receipt.staleness_ms.is_some(), "{receipt:?}");

@@ -9,46 +9,34 @@ use quorate_proto::v1::admin_client::AdminClient;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_server::{grpc_handler, router};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 use tonic_types::StatusExt;
 
-use crate::cluster::world::{TIMEOUT, TestCluster, get, hashed};
+use crate::cluster::access::{connect, listener};
+use crate::cluster::cross_site::fetch;
+use crate::cluster::world::{TIMEOUT, TestCluster, run_in_real_time};
+use crate::requests::{get, hashed, new_keyspace, put};
 
 async fn start_grpc(world: &TestCluster, node: usize) -> (std::net::SocketAddr, Channel) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
+    let (listener, address) = listener().await;
     let handler = grpc_handler(&world.gateways[node]).unwrap();
     tokio::spawn(serve_grpc(
         handler,
         listener.into(),
         Box::pin(std::future::pending()),
     ));
-    let channel = Channel::from_shared(format!("http://{address}")).unwrap();
-    (address, channel.connect().await.unwrap())
-}
-
-fn put(value: Vec<u8>) -> v1::PutRequest {
-    v1::PutRequest {
-        keyspace: "default".to_owned(),
-        key: "k".into(),
-        value: value.into(),
-        ..Default::default()
-    }
+    (address, connect(address).await)
 }
 
 #[test]
 fn clients_on_the_wire() {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    runtime.block_on(async {
+    run_in_real_time(async {
         let world = TestCluster::start(51, Limits::default()).await;
         let (address, channel) = start_grpc(&world, 0).await;
         let mut kv = KvClient::new(channel.clone());
-        kv.put(put(b"v".to_vec())).await.unwrap();
+        kv.put(put("default", "k", "v")).await.unwrap();
         let got = kv.get(get("default", "k")).await.unwrap().into_inner();
         assert_eq!(got.entry.unwrap().value, "v");
         errors_carry_details(&mut kv).await;
@@ -69,7 +57,8 @@ async fn errors_carry_details(kv: &mut KvClient<Channel>) {
     assert_eq!(info.metadata["effect"], "none");
     assert_eq!(info.metadata["keyspace"], "nowhere");
 
-    let status = kv.put(put(vec![0; 2 << 20])).await.unwrap_err();
+    let large = put("default", "k", &"v".repeat(2 << 20));
+    let status = kv.put(large).await.unwrap_err();
     let details = status.get_error_details();
     assert_eq!(
         details.bad_request().unwrap().field_violations[0].field,
@@ -87,7 +76,8 @@ async fn errors_carry_details(kv: &mut KvClient<Channel>) {
         .insert("grpc-timeout", "99999999H".parse().unwrap());
     assert!(kv.get(long).await.unwrap_err().message().contains("3600 s"));
 
-    let status = kv.put(put(vec![0; 25 << 20])).await.unwrap_err();
+    let large = put("default", "k", &"v".repeat(25 << 20));
+    let status = kv.put(large).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
     let details = status.get_error_details();
     let violations = &details.bad_request().unwrap().field_violations;
@@ -113,15 +103,8 @@ async fn garbage_does_no_harm(address: std::net::SocketAddr) {
 
 async fn operators_see_the_cluster(channel: Channel) {
     let mut admin = AdminClient::new(channel);
-    let created = admin
-        .create_keyspace(v1::CreateKeyspaceRequest {
-            name: "spread".to_owned(),
-            options: Some(hashed(4)),
-            ..v1::CreateKeyspaceRequest::default()
-        })
-        .await
-        .unwrap()
-        .into_inner();
+    let created = admin.create_keyspace(new_keyspace("spread", hashed(4)));
+    let created = created.await.unwrap().into_inner();
     assert_eq!(created.keyspace.unwrap().ranges.len(), 4);
     let status = admin
         .status(v1::StatusRequest {})
@@ -186,12 +169,7 @@ async fn health_is_reported(channel: Channel) {
 }
 
 async fn page(address: std::net::SocketAddr, path: &str) -> String {
-    let mut socket = TcpStream::connect(address).await.unwrap();
-    let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
-    socket.write_all(request.as_bytes()).await.unwrap();
-    let mut page = String::new();
-    socket.read_to_string(&mut page).await.unwrap();
-    page
+    fetch(address, &format!("GET {path}"), &["host: x"], "").await
 }
 
 async fn pages_are_served(world: &TestCluster) {
@@ -200,8 +178,7 @@ async fn pages_are_served(world: &TestCluster) {
     let pages = recorder.handle();
     let _recorder_guard = metrics::set_default_local_recorder(&recorder);
     world.put(1, "default", "k", "v").await;
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
+    let (listener, address) = listener().await;
     let router = router(world.gateways[1].clone(), pages);
     tokio::spawn(async move { axum::serve(listener, router).await });
     assert!(page(address, "/healthz").await.starts_with("HTTP/1.1 200"));

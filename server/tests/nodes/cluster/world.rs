@@ -1,37 +1,46 @@
-//! The simulated test cluster, and request helpers.
+//! The simulated test cluster, whose nodes never stop, and requests to its gateways.
 
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::ops::Deref;
 use std::time::Duration;
 
-use bytes::Bytes;
-use quorate_cluster::environment::{SeededRandomness, SimulatedClock};
-use quorate_cluster::transport::SimulatedNetwork;
-use quorate_eventual::{EventualNode, EventualOptions};
-use quorate_gateway::{Context, Gateway, GatewayError, GatewayOptions, Limits, start_eventual};
-use quorate_proto::internal::CatalogNode;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_raft::{Environment, RaftNode, RaftNodeOptions, seed_thread};
-use quorate_server::start_gateway;
-use quorate_simulate::seeded_runtime;
-use quorate_storage::disk::{Disk, ReservedDisk, SimDisk};
-use quorate_storage::engine::{Engine, EngineOptions};
-use quorate_storage::log::{LogIdentity, LogOptions, NodeLog};
-use quorate_types::{ClientId, NodeId, Timestamp};
+use quorate_cluster::environment::SimulatedClock;
+use quorate_cluster::version::CLUSTER_VERSION;
+use quorate_eventual::EventualNode;
+use quorate_gateway::{Gateway, GatewayError, Limits};
+use quorate_proto::v1;
+use quorate_raft::{RaftNode, RaftNodeOptions, seed_thread};
+use quorate_simulate::{
+    Cluster, NodeOptions, NodeSettings, node_index, seeded_runtime, wait_until,
+};
+use quorate_storage::disk::SimDisk;
+use quorate_storage::engine::EngineOptions;
+use quorate_storage::log::LogOptions;
+use quorate_types::RangeId;
 use tokio::time::Instant;
 
-pub const NODES: u64 = 4;
-const EPOCH: Timestamp = Timestamp(1_700_000_000_000_000);
+pub use crate::requests::strong;
+use crate::requests::{Call, get, new_keyspace, put, request_id, text};
+
+pub const NODES: usize = 4;
 /// Long enough for an election; a test that needs longer has failed.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A cluster, and the parts of each node.
 pub struct TestCluster {
-    pub network: SimulatedNetwork,
+    cluster: Cluster,
     pub nodes: Vec<RaftNode>,
     pub gateways: Vec<Gateway>,
     pub eventual_stores: Vec<EventualNode>,
-    pub clocks: Vec<Arc<SimulatedClock>>,
+    pub clocks: Vec<SimulatedClock>,
     pub disks: Vec<SimDisk>,
+}
+
+impl Deref for TestCluster {
+    type Target = Cluster;
+
+    fn deref(&self) -> &Cluster {
+        &self.cluster
+    }
 }
 
 /// Runs a test in simulated time, with the same task schedule on every run.
@@ -42,6 +51,12 @@ pub fn run_simulated(test: impl Future<Output = ()>) {
     seeded_runtime(0).block_on(test);
 }
 
+/// Runs a test that uses real sockets.
+pub fn run_in_real_time(test: impl Future<Output = ()>) {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder.enable_all().build().unwrap().block_on(test);
+}
+
 /// Runs a test on a cluster, in simulated time.
 pub fn with_cluster<Test>(seed: u64, test: impl FnOnce(TestCluster) -> Test)
 where
@@ -50,53 +65,66 @@ where
     run_simulated(async { test(TestCluster::start(seed, Limits::default()).await).await });
 }
 
+/// The deadline of an operation that begins now.
+pub fn deadline() -> Instant {
+    Instant::now() + TIMEOUT
+}
+
+/// Gives a node nearly a server's options, but low thresholds for splits and merges.
+fn adjust(options: &mut NodeOptions) {
+    // Without restarts, the seed and the node's ID identify a process.
+    options.incarnation = 0;
+    options.log = LogOptions {
+        segment_bytes: 1 << 20,
+        first_segment_bytes: 1 << 20,
+        fill_step_bytes: 1 << 16,
+        ..LogOptions::default()
+    };
+    options.engine = EngineOptions {
+        files: 1,
+        cache_bytes: 1 << 20,
+        ..Default::default()
+    };
+    let raft = options.raft.clone();
+    options.raft = RaftNodeOptions {
+        bootstrap: raft.bootstrap,
+        range_max_bytes: 64 << 10,
+        range_max_requests: 500,
+        merge_after: Duration::from_secs(60),
+        ..RaftNodeOptions::new(raft.node, &raft.cluster, raft.dir)
+    };
+}
+
 impl TestCluster {
     pub async fn start(seed: u64, limits: Limits) -> TestCluster {
         TestCluster::with_nodes(seed, limits, NODES).await
     }
 
-    pub async fn with_nodes(seed: u64, limits: Limits, count: u64) -> TestCluster {
+    pub async fn with_nodes(seed: u64, limits: Limits, count: usize) -> TestCluster {
         seed_thread(Some(seed));
-        let network = SimulatedNetwork::new(seed);
-        let mut nodes = Vec::new();
-        let mut gateways = Vec::new();
-        // In tests on real time, clocks that start one after another would disagree.
-        let clocks: Vec<_> = (0..count)
-            .map(|_| Arc::new(SimulatedClock::new(EPOCH)))
-            .collect();
-        let mut eventual_stores = Vec::new();
-        let disks: Vec<SimDisk> = (0..count).map(|_| SimDisk::new()).collect();
-        for (id, (disk, clock)) in (1..).zip(disks.iter().zip(&clocks)) {
-            let node = start_node(id, count, seed, &network, clock.clone(), disk.clone()).await;
-            let options = GatewayOptions {
-                client: ClientId(id << 32),
-                limits,
-            };
-            let eventual = start_eventual(&node, EventualOptions::default()).await;
-            let eventual = eventual.unwrap();
-            gateways.push(start_gateway(node.clone(), eventual.clone(), options));
-            eventual_stores.push(eventual);
-            nodes.push(node);
-        }
-        let world = TestCluster {
-            network,
-            nodes,
-            gateways,
-            eventual_stores,
-            clocks,
-            disks,
+        let settings = NodeSettings {
+            limits,
+            ..NodeSettings::new(count, seed)
         };
-        world.await_catalog("default").await;
-        world
+        let cluster = Cluster::new(settings, count, Duration::ZERO);
+        for at in cluster.all() {
+            cluster.start_with(at, adjust).await.unwrap().unwrap();
+        }
+        cluster.await_keyspace("default").await.unwrap();
+        TestCluster {
+            nodes: cluster.processes().map(|it| it.raft).collect(),
+            gateways: cluster.processes().map(|it| it.gateway).collect(),
+            eventual_stores: cluster.processes().map(|it| it.eventual).collect(),
+            clocks: cluster.all().map(|at| cluster.clock(at)).collect(),
+            disks: cluster.all().map(|at| cluster.disk(at)).collect(),
+            cluster,
+        }
     }
 
-    /// Waits until every node knows a keyspace.
-    pub async fn await_catalog(&self, keyspace: &str) {
-        let knows = |node: &RaftNode| node.catalog().keyspace(keyspace).is_some();
-        eventually("the catalog is known everywhere", || {
-            self.nodes.iter().all(knows)
-        })
-        .await;
+    /// Waits until the new cluster has raised its version, which enables all features.
+    pub async fn await_current_version(&self) {
+        let is_raised = |node: &RaftNode| node.catalog().cluster_version() == CLUSTER_VERSION;
+        eventually("the version is raised", || self.nodes.iter().all(is_raised)).await;
     }
 
     /// Waits until every replica of a keyspace is open and serves weak reads.
@@ -114,35 +142,69 @@ impl TestCluster {
     }
 
     pub async fn create(&self, name: &str, options: v1::KeyspaceOptions) -> v1::Keyspace {
-        let request = v1::CreateKeyspaceRequest {
-            name: name.to_owned(),
-            options: Some(options),
-            // The size limit of these nodes is so low that most keyspaces would split.
-            split: "by-hand".to_owned(),
-            ..v1::CreateKeyspaceRequest::default()
-        };
-        let response = self.gateways[0]
-            .admin()
-            .create_keyspace(request, Instant::now() + TIMEOUT)
-            .await;
-        self.await_catalog(name).await;
-        response.unwrap().keyspace.unwrap()
+        // The size limit of these nodes is so low that most keyspaces would split.
+        self.create_splitting(name, options, "by-hand").await
     }
 
-    pub async fn request_with_timeout(
+    pub async fn create_splitting(
+        &self,
+        name: &str,
+        options: v1::KeyspaceOptions,
+        splitting: &str,
+    ) -> v1::Keyspace {
+        let mut request = new_keyspace(name, options);
+        request.split = splitting.to_owned();
+        let created = self.create_keyspace(request).await;
+        created.unwrap().keyspace.unwrap()
+    }
+
+    /// Starts a split, or reports its progress.
+    pub async fn request_split(
+        &self,
+        node: usize,
+        keyspace: &str,
+        key: &str,
+    ) -> Result<v1::SplitRangeResponse, GatewayError> {
+        let (keyspace, key) = (keyspace.to_owned(), key.to_owned().into());
+        let request = v1::SplitRangeRequest { keyspace, key };
+        let admin = self.gateways[node].admin();
+        admin.split_range(&request, deadline()).await
+    }
+
+    /// Starts a merge, or reports its progress.
+    pub async fn request_merge(
+        &self,
+        node: usize,
+        keyspace: &str,
+        key: &str,
+    ) -> Result<v1::MergeRangeResponse, GatewayError> {
+        let (keyspace, key) = (keyspace.to_owned(), key.to_owned().into());
+        let request = v1::MergeRangeRequest { keyspace, key };
+        let admin = self.gateways[node].admin();
+        admin.merge_range(&request, deadline()).await
+    }
+
+    pub async fn request_with_timeout<C: Call>(
         &self,
         node: usize,
         within: Duration,
-        request: Request,
-    ) -> Result<Response, GatewayError> {
-        let now = Instant::now();
-        self.gateways[node]
-            .serve(request, Context::new(now, now + within))
-            .await
+        request: C,
+    ) -> Result<C::Response, GatewayError> {
+        let served = self.serve(node, request.untyped(), within).await;
+        served.expect("the node has stopped").map(C::typed)
     }
 
-    pub async fn request(&self, node: usize, request: Request) -> Result<Response, GatewayError> {
+    pub async fn request<C: Call>(
+        &self,
+        node: usize,
+        request: C,
+    ) -> Result<C::Response, GatewayError> {
         self.request_with_timeout(node, TIMEOUT, request).await
+    }
+
+    /// Sends a request that must succeed.
+    pub async fn call<C: Call>(&self, node: usize, request: C) -> C::Response {
+        self.request(node, request).await.unwrap()
     }
 
     pub async fn put(
@@ -152,51 +214,34 @@ impl TestCluster {
         key: &str,
         value: &str,
     ) -> v1::PutResponse {
-        match self.request(node, put(keyspace, key, value)).await.unwrap() {
-            Response::Put(put) => put,
-            other => panic!("{other:?}"),
-        }
-    }
-
-    pub async fn get(&self, node: usize, request: v1::GetRequest) -> v1::GetResponse {
-        match self.request(node, Request::Get(request)).await.unwrap() {
-            Response::Get(get) => get,
-            other => panic!("{other:?}"),
-        }
+        self.call(node, put(keyspace, key, value)).await
     }
 
     /// The value of a key, read linearizably.
     pub async fn value(&self, node: usize, keyspace: &str, key: &str) -> Option<String> {
-        let response = self.get(node, get(keyspace, key)).await;
+        let response = self.call(node, get(keyspace, key)).await;
         assert_eq!(response.found, response.entry.is_some());
-        response
-            .entry
-            .map(|entry| String::from_utf8(entry.value.to_vec()).unwrap())
+        response.entry.map(|entry| text(&entry.value))
     }
 
-    pub async fn scan(
-        &self,
-        node: usize,
-        request: v1::ScanRequest,
-    ) -> Result<v1::ScanResponse, GatewayError> {
-        match self.request(node, Request::Scan(request)).await? {
-            Response::Scan(scan) => Ok(scan),
-            other => panic!("{other:?}"),
-        }
+    /// The ID of a request that is first sent now.
+    pub fn request_id(&self, client: u64, sequence: u64) -> v1::RequestId {
+        request_id(client, sequence, self.nodes[0].now())
+    }
+
+    /// The range of a key, according to the first node.
+    pub fn range_of(&self, keyspace: &str, key: &str) -> RangeId {
+        let catalog = self.nodes[0].catalog();
+        let (range, _) = catalog.keyspace(keyspace).unwrap().route(key.as_bytes());
+        range.id
     }
 
     /// The replicas and the leader of a key's range, as indexes into `nodes`.
     pub fn replicas(&self, keyspace: &str, key: &str) -> (Vec<usize>, Option<usize>) {
-        let to_index = |node: NodeId| usize::try_from(node.0 - 1).unwrap();
         let catalog = self.nodes[0].catalog();
         let (range, _) = catalog.keyspace(keyspace).unwrap().route(key.as_bytes());
-        let replicas: Vec<usize> = range.replicas.iter().copied().map(to_index).collect();
-        let leads = |at: &usize| {
-            self.nodes[*at]
-                .group(range.id)
-                .is_some_and(|g| g.is_leader())
-        };
-        let leader = replicas.iter().copied().find(leads);
+        let replicas: Vec<usize> = range.replicas.iter().copied().map(node_index).collect();
+        let leader = self.leader_among(range.id, &replicas);
         (replicas, leader)
     }
 
@@ -209,160 +254,28 @@ impl TestCluster {
         self.replicas(keyspace, key).1.unwrap()
     }
 
-    /// Partitions one node from all others.
-    pub fn isolate(&self, node: usize) {
-        let isolated = NodeId(node as u64 + 1);
-        let others: Vec<NodeId> = self
-            .nodes
-            .iter()
-            .map(RaftNode::node_id)
-            .filter(|id| *id != isolated)
-            .collect();
-        self.network.partition(&[isolated], &others);
+    /// The leader of a key's range, and its two followers.
+    pub async fn followers(&self, keyspace: &str, key: &str) -> (usize, [usize; 2]) {
+        let leader = self.leader(keyspace, key).await;
+        let mut followers = self.replicas(keyspace, key).0;
+        followers.retain(|node| *node != leader);
+        (leader, followers.try_into().unwrap())
+    }
+
+    /// A node without a replica of a key's range.
+    pub fn stand_in(&self, keyspace: &str, key: &str) -> usize {
+        self.others(&self.replicas(keyspace, key).0)[0]
+    }
+
+    /// Sets the offset of each node's clock.
+    pub fn skew_clocks(&self, offsets_micros: [i64; NODES]) {
+        for (clock, offset) in self.clocks.iter().zip(offsets_micros) {
+            clock.set_offset(offset);
+        }
     }
 }
 
 /// Waits until a condition holds.
-pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(
-            Instant::now() < deadline,
-            "timed out waiting for: {description}"
-        );
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
-pub fn put(keyspace: &str, key: &str, value: &str) -> Request {
-    Request::Put(v1::PutRequest {
-        keyspace: keyspace.to_owned(),
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        value: Bytes::copy_from_slice(value.as_bytes()),
-        ..v1::PutRequest::default()
-    })
-}
-
-pub fn get(keyspace: &str, key: &str) -> v1::GetRequest {
-    v1::GetRequest {
-        keyspace: keyspace.to_owned(),
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        ..v1::GetRequest::default()
-    }
-}
-
-/// Sets the consistency level of a put or a get.
-pub fn at_level(request: Request, text: &str) -> Request {
-    let consistency = level(text);
-    match request {
-        Request::Put(put) => Request::Put(v1::PutRequest { consistency, ..put }),
-        Request::Get(get) => Request::Get(v1::GetRequest { consistency, ..get }),
-        other => other,
-    }
-}
-
-/// Parses one level, or a ladder with `@MILLISECONDS` after its rungs.
-pub fn level(text: &str) -> Option<v1::Consistency> {
-    let rung = |text: &str| {
-        let (name, budget) = text.trim().split_once('@').unwrap_or((text.trim(), "0"));
-        let (name, strict) = (name.trim_end_matches(",strict"), name.ends_with(",strict"));
-        let copies = match name {
-            "eventual:one" => v1::Copies::One,
-            "eventual:all" => v1::Copies::All,
-            _ => v1::Copies::Unspecified,
-        };
-        let (level, staleness_max_ms) = match name.split_once(':') {
-            Some(("eventual", _)) => (v1::Level::Eventual, 0),
-            Some((_, age)) => (v1::Level::Bounded, age.parse().unwrap()),
-            None => (
-                v1::Level::from_str_name(&format!("LEVEL_{}", name.to_uppercase())).unwrap(),
-                0,
-            ),
-        };
-        let budget_ms = budget.parse().unwrap();
-        v1::Rung {
-            level: level as i32,
-            staleness_max_ms,
-            budget_ms,
-            copies: copies as i32,
-            strict,
-            ..v1::Rung::default()
-        }
-    };
-    let rungs = text.split('>').map(rung).collect();
-    Some(v1::Consistency {
-        fence: false,
-        rungs,
-        ..v1::Consistency::default()
-    })
-}
-
-pub fn hashed(buckets: u16) -> v1::KeyspaceOptions {
-    v1::KeyspaceOptions {
-        partitioning: format!("hash({buckets})"),
-        ..Default::default()
-    }
-}
-
-pub fn strong(partitioning: &str) -> v1::KeyspaceOptions {
-    v1::KeyspaceOptions {
-        mode: "strong".to_owned(),
-        partitioning: partitioning.to_owned(),
-        ..v1::KeyspaceOptions::default()
-    }
-}
-
-async fn start_node(
-    id: u64,
-    count: u64,
-    seed: u64,
-    network: &SimulatedNetwork,
-    clock: Arc<SimulatedClock>,
-    disk: SimDisk,
-) -> RaftNode {
-    let disk: Arc<dyn Disk> = Arc::new(disk);
-    let dir = PathBuf::from(format!("/node{id}"));
-    disk.create_dir_all(&dir).unwrap();
-    let disk = ReservedDisk::wrap(disk, &dir, &[], None);
-    let identity = LogIdentity {
-        cluster: [7; 16],
-        node: id,
-    };
-    let log_options = LogOptions {
-        segment_bytes: 1 << 20,
-        first_segment_bytes: 1 << 20,
-        fill_step_bytes: 1 << 16,
-        ..LogOptions::default()
-    };
-    let log = NodeLog::open(disk.clone(), &dir.join("log"), identity, log_options).unwrap();
-    let engine_options = EngineOptions {
-        files: 1,
-        cache_bytes: 1 << 20,
-        ..Default::default()
-    };
-    let engine = Engine::open(disk.clone(), &dir.join("engine"), engine_options).unwrap();
-    let nodes: Vec<CatalogNode> = (1..=count)
-        .map(|id| CatalogNode {
-            id,
-            weight: 1,
-            ..CatalogNode::default()
-        })
-        .collect();
-    let me = nodes[usize::try_from(id - 1).unwrap()].clone();
-    let options = RaftNodeOptions {
-        bootstrap: nodes,
-        range_max_bytes: 64 << 10,
-        range_max_requests: 500,
-        merge_after: Duration::from_secs(60),
-        ..RaftNodeOptions::new(me, "simulated", dir)
-    };
-    let seams = Environment {
-        clock,
-        randomness: Arc::new(SeededRandomness::new(
-            seed.wrapping_mul(31).wrapping_add(id),
-        )),
-        transport: network.link(NodeId(id)),
-        disk,
-    };
-    RaftNode::start(options, seams, log, engine).await.unwrap()
+pub async fn eventually(description: &str, condition: impl FnMut() -> bool) {
+    wait_until(description, TIMEOUT, condition).await.unwrap();
 }

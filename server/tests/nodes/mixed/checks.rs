@@ -9,8 +9,9 @@ use quorate_types::causal::{Actor, Dot, log_dot};
 use tokio::time::Instant;
 
 use crate::mixed::ledger::{Ledger, Write, WriteStatus};
-use crate::mixed::requests::{Level, ONE};
+use crate::mixed::requests::{Outcome, STALE, is_eventual};
 use crate::mixed::world::{SharedCluster, TestCluster};
+use crate::requests::{LINEARIZABLE, ONE};
 
 /// Simulated time within which overlays must drain.
 pub const EMPTY_WITHIN: Duration = Duration::from_secs(10);
@@ -36,14 +37,13 @@ impl TestCluster {
             .collect()
     }
 
-    fn overlays_are_empty(&self) -> bool {
+    pub fn overlays_are_empty(&self) -> bool {
         let rows = self.overlay_rows();
         rows.is_some_and(|rows| rows.iter().all(|(_, rows)| *rows == 0))
     }
 
     fn hints(&self) -> u64 {
-        let running = self.node_indexes().filter_map(|at| self.process(at));
-        running.map(|process| process.eventual.hints().0).sum()
+        self.processes().map(|it| it.eventual.hints().0).sum()
     }
 
     /// Waits until all primaries have applied the highest index that any has applied now. A snapshot that
@@ -53,12 +53,11 @@ impl TestCluster {
         let deadline = Instant::now() + within;
         self.leader().await;
         let last = self.primaries().into_iter().map(applied).max().unwrap();
-        while self.primaries().into_iter().any(|at| applied(at) < last) {
-            if Instant::now() > deadline {
-                return self.report_violation(format!("a log is behind after {within:?}"));
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let problem = async || {
+            let is_behind = self.primaries().into_iter().any(|at| applied(at) < last);
+            is_behind.then(|| format!("a log is behind after {within:?}"))
+        };
+        self.check_by(deadline, 50, problem).await;
     }
 
     /// Waits until all hints are delivered and all overlays are empty.
@@ -84,6 +83,12 @@ impl TestCluster {
         }
     }
 
+    /// Waits until the logs have caught up and nothing is tentative.
+    pub async fn await_drained(&self) {
+        self.await_logs(EQUAL_WITHIN).await;
+        self.await_overlays_empty(EMPTY_WITHIN).await;
+    }
+
     /// Describes how the primaries differ, if they do.
     fn difference(&self) -> Option<String> {
         let mut states = Vec::new();
@@ -100,46 +105,36 @@ impl TestCluster {
         (!same).then(|| format!("committed states differ: {states:?}"))
     }
 
-    async fn await_equal(&self, within: Duration) {
-        let started = Instant::now();
-        while let Some(difference) = self.difference() {
-            if started.elapsed() > within {
-                return self.report_violation(format!("after {within:?}: {difference}"));
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    }
-
     /// The live dots of a key. Checks that both stores of all nodes agree on them.
     async fn agreed_values(&self, key: &str) -> Option<BTreeSet<Dot>> {
         let mut agreed_values: Option<BTreeSet<Dot>> = None;
         let primaries = self.primaries();
-        let everywhere = self.node_indexes().map(|at| (at, Level::Linearizable));
-        let stale = primaries.iter().map(|at| (*at, Level::Stale));
+        let everywhere = self.all().map(|at| (at, LINEARIZABLE));
+        let stale = primaries.iter().map(|at| (*at, STALE));
         let eventual = primaries.iter().map(|at| (*at, ONE));
         for (at, level) in everywhere.chain(stale).chain(eventual) {
             let result = match self.read(at, key, level).await {
-                crate::mixed::requests::Outcome::Done(result) => result,
+                Outcome::Done(result) => result,
                 other => {
                     self.report_violation(format!(
-                        "{key} cannot be read at {at}, {level:?}: {other:?}"
+                        "{key} cannot be read at {at}, {level}: {other:?}"
                     ));
                     continue;
                 }
             };
-            if level != Level::Linearizable && result.node != at {
-                self.report_violation(format!("{level:?} at {at} was served by {}", result.node));
+            if level != LINEARIZABLE && result.node != at {
+                self.report_violation(format!("{level} at {at} was served by {}", result.node));
             }
-            let committed = level == Level::Linearizable || level == Level::Stale;
+            let committed = !is_eventual(level);
             let problem = self.ledger.lock().check_read(key, &result, committed);
             if let Some(problem) = problem {
-                self.report_violation(format!("at the end, {level:?} at {at}: {problem}"));
+                self.report_violation(format!("at the end, {level} at {at}: {problem}"));
             }
             let dots: BTreeSet<Dot> = result.values.into_keys().collect();
             match &agreed_values {
                 None => agreed_values = Some(dots),
                 Some(agreed_values) if *agreed_values != dots => self.report_violation(format!(
-                    "at the end {key} shows {agreed_values:?}, and {level:?} at {at} {dots:?}"
+                    "at the end {key} shows {agreed_values:?}, and {level} at {at} {dots:?}"
                 )),
                 Some(_) => {}
             }
@@ -154,7 +149,7 @@ impl TestCluster {
         let mut versions = Vec::new();
         for revision in revisions {
             let within = Duration::from_secs(2);
-            let read = self.read_within(at, key, Level::Linearizable, revision, within);
+            let read = self.read_within(at, key, LINEARIZABLE, revision, within);
             let result = read.await.unwrap();
             if let Some(problem) = self.ledger.lock().check_read(key, &result, true) {
                 self.report_violation(format!("in history: {problem}"));
@@ -167,9 +162,11 @@ impl TestCluster {
 
 /// Waits until overlays are empty and logs are equal.
 pub async fn await_converged(world: &SharedCluster) {
-    world.await_logs(EQUAL_WITHIN).await;
-    world.await_overlays_empty(EMPTY_WITHIN).await;
-    world.await_equal(EQUAL_WITHIN).await;
+    world.await_drained().await;
+    let deadline = Instant::now() + EQUAL_WITHIN;
+    world
+        .check_by(deadline, 50, async || world.difference())
+        .await;
 }
 
 /// Waits for convergence, then checks all keys.

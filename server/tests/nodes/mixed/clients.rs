@@ -2,19 +2,19 @@
 //! node. Each client writes with the context of its last read.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_cluster::environment::Clock;
-use quorate_proto::v1;
 use quorate_types::causal::Dot;
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::mixed::requests::{Level, Outcome, ReadResult, WriteContext, WriteResult};
-use crate::mixed::world::{SharedCluster, TestCluster};
+use crate::mixed::requests::{
+    ALL, Level, Outcome, QUORUM, ReadResult, STALE, WriteContext, WriteResult, is_eventual,
+};
+use crate::mixed::storm::Storm;
+use crate::mixed::world::SharedCluster;
+use crate::requests::{LINEARIZABLE, ONE};
+use crate::tasks::{Stop, Workers};
 
 /// Maximum attempts per write.
 const ATTEMPTS_MAX: usize = 3;
@@ -23,49 +23,20 @@ pub fn key(number: u64) -> String {
     format!("key-{number}")
 }
 
-/// A request ID, so that the write can be retried.
-pub fn request_id(world: &TestCluster, client: u64, sequence: u64) -> v1::RequestId {
-    v1::RequestId {
-        client,
-        sequence,
-        first_tried: world.clock(0).now().0,
-        retry_age_us: None,
-    }
-}
-
-/// The clients of one run.
-pub struct Clients {
-    stop: Arc<AtomicBool>,
-    tasks: Vec<JoinHandle<()>>,
-}
-
-impl Clients {
-    pub fn start(world: &SharedCluster, count: u64, keys: u64, pause_max_millis: u64) -> Clients {
-        let stop = Arc::new(AtomicBool::new(false));
-        let tasks = (1..=count).map(|number| {
-            let client = Client {
-                world: world.clone(),
-                number,
-                keys,
-                pause_max_millis,
-                sequence: 0,
-                seen: BTreeMap::new(),
-                committed: BTreeMap::new(),
-            };
-            tokio::spawn(client.run(stop.clone()))
-        });
-        Clients {
-            tasks: tasks.collect(),
-            stop,
-        }
-    }
-
-    pub async fn stop(self) {
-        self.stop.store(true, Ordering::Relaxed);
-        for task in self.tasks {
-            task.await.unwrap();
-        }
-    }
+/// Starts the clients of one run.
+pub fn start_clients(world: &SharedCluster, storm: Storm) -> Workers<()> {
+    Workers::spawn(world, 1..=storm.clients, |world, number, stop| {
+        let client = Client {
+            world,
+            number,
+            keys: storm.keys,
+            pause_max_millis: storm.pause_max_millis,
+            sequence: 0,
+            seen: BTreeMap::new(),
+            committed: BTreeMap::new(),
+        };
+        client.run(stop)
+    })
 }
 
 /// A client's last read of a key.
@@ -100,8 +71,8 @@ struct PlannedWrite {
 }
 
 impl Client {
-    async fn run(mut self, stop: Arc<AtomicBool>) {
-        while !stop.load(Ordering::Relaxed) {
+    async fn run(mut self, stop: Stop) {
+        while !stop.is_set() {
             let pause = self.world.random_below(self.pause_max_millis);
             tokio::time::sleep(Duration::from_millis(pause)).await;
             let key = key(self.world.random_below(self.keys));
@@ -110,8 +81,8 @@ impl Client {
                     let level = self.eventual_level();
                     self.read(&key, level).await;
                 }
-                25..33 => self.read(&key, Level::Linearizable).await,
-                33..37 => self.read(&key, Level::Stale).await,
+                25..33 => self.read(&key, LINEARIZABLE).await,
+                33..37 => self.read(&key, STALE).await,
                 37..66 => self.write_eventually(key, true).await,
                 66..76 => self.write_eventually(key, false).await,
                 76..92 => self.compare(key).await,
@@ -122,13 +93,16 @@ impl Client {
     }
 
     fn eventual_level(&self) -> Level {
-        let copies = match self.world.random_below(4) {
-            0 | 1 => v1::Copies::One,
-            2 => v1::Copies::Quorum,
-            _ => v1::Copies::All,
+        let [sloppy, strict] = match self.world.random_below(4) {
+            0 | 1 => [ONE, "eventual:one,strict"],
+            2 => [QUORUM, "eventual:quorum,strict"],
+            _ => [ALL, "eventual:all,strict"],
         };
-        let strict = self.world.percent(30);
-        Level::Eventual { copies, strict }
+        if self.world.percent(30) {
+            strict
+        } else {
+            sloppy
+        }
     }
 
     fn timeout(&self) -> Duration {
@@ -138,27 +112,21 @@ impl Client {
     async fn read(&mut self, key: &str, level: Level) {
         let at = self.world.random_node();
         let started = Instant::now();
-        let level = match level {
-            Level::Eventual { copies, .. } => Level::Eventual {
-                copies,
-                strict: false,
-            },
-            other => other,
-        };
+        let level = level.trim_end_matches(",strict");
         let timeout = self.timeout();
         let outcome = self.world.read_within(at, key, level, 0, timeout).await;
         let Some(result) = outcome.done() else { return };
-        let committed = !matches!(level, Level::Eventual { .. });
+        let committed = !is_eventual(level);
         let mut ledger = self.world.ledger.lock();
         if let Some(problem) = ledger.check_read(key, &result, committed) {
             self.world
-                .report_violation(format!("{level:?} at {at}: {problem}"));
+                .report_violation(format!("{level} at {at}: {problem}"));
         }
         if self.world.settings.conflict.is_none() {
             let context = self.world.decode_context(key, &result.context);
             if let Some(problem) = ledger.check_context(key, &result, &context) {
                 self.world
-                    .report_violation(format!("{level:?} at {at}: {problem}"));
+                    .report_violation(format!("{level} at {at}: {problem}"));
             }
         }
         ledger.note(|| {
@@ -166,12 +134,12 @@ impl Client {
             let context =
                 crate::mixed::ledger::format_dots(&self.world.decode_context(key, &result.context));
             format!(
-                "{key} {level:?} at {at} by {}: {dots:?}, {context}",
+                "{key} {level} at {at} by {}: {dots:?}, {context}",
                 result.node
             )
         });
         let seen = self.last_read_from(&ledger, key, &result);
-        if level == Level::Linearizable {
+        if level == LINEARIZABLE {
             let revision = (result.revision != 0).then_some(result.revision);
             ledger.record_strong(key, started, revision);
             self.committed.insert(key.to_owned(), seen.clone());
@@ -208,7 +176,7 @@ impl Client {
         self.sequence += 1;
         WriteContext {
             context: Some(seen.context.clone()),
-            id: Some(request_id(&self.world, self.number, self.sequence)),
+            id: Some(self.world.request_id(self.number, self.sequence)),
         }
     }
 
@@ -241,7 +209,7 @@ impl Client {
         }
         let intent = PlannedWrite {
             value: is_put.then(|| self.next_value()),
-            level: Level::Linearizable,
+            level: LINEARIZABLE,
             expected: None,
             key,
             write_context,
@@ -253,7 +221,7 @@ impl Client {
     /// Puts or deletes on condition that nothing has changed since the client's last read.
     async fn compare(&mut self, key: String) {
         if self.world.percent(60) || !self.committed.contains_key(&key) {
-            self.read(&key, Level::Linearizable).await;
+            self.read(&key, LINEARIZABLE).await;
         }
         let Some(seen) = self.committed.get(&key).cloned() else {
             return;
@@ -261,7 +229,7 @@ impl Client {
         let is_put = seen.revision == 0 || self.world.percent(80);
         let intent = PlannedWrite {
             value: is_put.then(|| self.next_value()),
-            level: Level::Linearizable,
+            level: LINEARIZABLE,
             expected: Some(seen.revision),
             write_context: self.next_write_context(&seen),
             key,
@@ -273,7 +241,7 @@ impl Client {
     async fn write(&mut self, intent: PlannedWrite) {
         let world = self.world.clone();
         let value = intent.value.as_deref();
-        let strong = intent.level == Level::Linearizable;
+        let strong = intent.level == LINEARIZABLE;
         let replaces = intent.seen.dots.clone();
         let number =
             world
@@ -331,10 +299,6 @@ impl Client {
                     .await
             }
         };
-        match stored {
-            Outcome::Done(stored) => Outcome::Done(Some(stored)),
-            Outcome::Refused(why) => Outcome::Refused(why),
-            Outcome::Unknown(why) => Outcome::Unknown(why),
-        }
+        stored.map(Some)
     }
 }

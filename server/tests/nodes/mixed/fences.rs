@@ -6,24 +6,21 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_proto::v1;
 use quorate_seeds::number_from;
 use quorate_types::causal::Dot;
 
-use crate::mixed::requests::{Level, Outcome, WriteContext};
+use crate::mixed::requests::{FENCED, Level, Outcome, WriteContext};
 use crate::mixed::run::run_seeds;
 use crate::mixed::storm::{Storm, faults};
 use crate::mixed::world::{Settings, SharedCluster, TestCluster};
+use crate::requests::LINEARIZABLE;
 
 const TRIALS: u64 = 150;
 const CLIENTS: u64 = 6;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failed request.
 const PAUSE: Duration = Duration::from_millis(20);
-const STRICT_QUORUM: Level = Level::Eventual {
-    copies: v1::Copies::Quorum,
-    strict: true,
-};
+const STRICT_QUORUM: Level = "eventual:quorum,strict";
 
 #[derive(Default)]
 struct Counts {
@@ -50,15 +47,15 @@ async fn trial(world: &TestCluster, key: &str, counts: &Counts) {
         .borrow_mut()
         .push((key.to_owned(), stored.dot));
     let level = match world.random_below(8) {
-        0 => Level::Linearizable,
-        _ => Level::Fenced,
+        0 => LINEARIZABLE,
+        _ => FENCED,
     };
     let read = world.read_within(world.random_node(), key, level, 0, REQUEST_TIMEOUT);
     let Outcome::Done(result) = read.await else {
         return tokio::time::sleep(PAUSE).await;
     };
     let is_visible = result.values.contains_key(&stored.dot);
-    if level == Level::Linearizable {
+    if level == LINEARIZABLE {
         count(&counts.plain);
         if !is_visible {
             count(&counts.plain_missed);
@@ -88,10 +85,10 @@ async fn trials(world: SharedCluster, counts: Rc<Counts>) {
         _ = join_all((0..CLIENTS).map(client)) => {}
         () = faults(&world, forever) => {}
     }
-    world.node_indexes().for_each(|at| world.cut_power(at));
+    world.all().for_each(|at| world.cut_power(at));
     world.heal_all().await;
     for (key, dot) in counts.acknowledged.take() {
-        let read = world.read_within(0, &key, Level::Fenced, 0, REQUEST_TIMEOUT);
+        let read = world.read_within(0, &key, FENCED, 0, REQUEST_TIMEOUT);
         let result = read.await.unwrap();
         if !result.values.contains_key(&dot) {
             world.report_violation(format!("{key} {dot} is lost"));
@@ -101,11 +98,8 @@ async fn trials(world: SharedCluster, counts: Rc<Counts>) {
 
 #[test]
 fn a_fence_misses_nothing_that_a_majority_acknowledged() {
-    let name = "a_fence_misses_nothing_that_a_majority_acknowledged";
     let counts = Rc::new(Counts::default());
-    run_seeds(name, 4, &Settings::default(), |world| {
-        trials(world, counts.clone())
-    });
+    run_seeds(&Settings::default(), |world| trials(world, counts.clone()));
     let (fenced, plain) = (counts.fenced.get(), counts.plain.get());
     let missed = counts.plain_missed.get();
     println!("{fenced} fenced reads missed nothing; {missed} of {plain} without a fence did");

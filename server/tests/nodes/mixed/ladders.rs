@@ -5,16 +5,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1;
 use quorate_seeds::number_from;
 use tokio::time::Instant;
 
-use crate::mixed::checks::{EMPTY_WITHIN, EQUAL_WITHIN};
-use crate::mixed::requests::{Level, Outcome};
+use crate::mixed::requests::Outcome;
 use crate::mixed::run::assert_no_violations;
 use crate::mixed::world::{NODES, Settings, SharedCluster, TestCluster};
+use crate::requests::{LINEARIZABLE, Leveled, put};
 
 const PUTS: u64 = 360;
 const CLIENTS: u64 = 8;
@@ -25,24 +24,7 @@ const LATENCY_MAX: Duration = Duration::from_millis(450);
 const RECOVERY_MAX: Duration = Duration::from_secs(1);
 const PAUSE_MAX_MILLISECONDS: u64 = 20;
 
-/// `linearizable@200ms > eventual:quorum@100ms > eventual:one`
-fn ladder() -> v1::Consistency {
-    let rung = |level: v1::Level, copies: v1::Copies, budget_ms| v1::Rung {
-        level: level as i32,
-        copies: copies as i32,
-        budget_ms,
-        ..v1::Rung::default()
-    };
-    let eventual = v1::Level::Eventual;
-    v1::Consistency {
-        rungs: vec![
-            rung(v1::Level::Linearizable, v1::Copies::Unspecified, 200),
-            rung(eventual, v1::Copies::Quorum, 100),
-            rung(eventual, v1::Copies::One, 0),
-        ],
-        ..v1::Consistency::default()
-    }
-}
+const LADDER: &str = "linearizable@200 > eventual:quorum@100 > eventual:one";
 
 /// Describes an inconsistency within a receipt, if any.
 fn contradiction(put: &v1::PutResponse, receipt: &v1::Receipt) -> Option<&'static str> {
@@ -60,18 +42,17 @@ fn contradiction(put: &v1::PutResponse, receipt: &v1::Receipt) -> Option<&'stati
 }
 
 /// Makes and checks one put, and returns the rung that served it.
-async fn put(world: &TestCluster, at: usize, key: &str, majority_node: usize) -> Option<u32> {
-    let request = Request::Put(v1::PutRequest {
-        keyspace: world.keyspace().to_owned(),
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        value: Bytes::copy_from_slice(key.as_bytes()),
-        consistency: Some(ladder()),
-        ..v1::PutRequest::default()
-    });
+async fn checked_put(
+    world: &TestCluster,
+    at: usize,
+    key: &str,
+    majority_node: usize,
+) -> Option<u32> {
+    let request = put(world.keyspace(), key, key).at(LADDER);
     let started = Instant::now();
     let outcome = world.request(at, LATENCY_MAX, request).await;
     let took = started.elapsed();
-    let Outcome::Done(Response::Put(put)) = outcome else {
+    let Outcome::Done(put) = outcome else {
         world.report_violation(format!("{key} after {took:?}: {outcome:?}"));
         return None;
     };
@@ -84,7 +65,7 @@ async fn put(world: &TestCluster, at: usize, key: &str, majority_node: usize) ->
     }
     // A quorum rung waits for the log too, if that becomes reachable in time.
     if !receipt.tentative {
-        let read = world.read(majority_node, key, Level::Linearizable).await;
+        let read = world.read(majority_node, key, LINEARIZABLE).await;
         if read.done().is_some_and(|shown| shown.texts() != [key]) {
             world.report_violation(format!("{key} is reported as committed, but is not"));
         }
@@ -104,10 +85,7 @@ async fn run_partition(
 ) {
     let first = world.random_below(NODES as u64) as usize;
     let minority = [first, (first + 1) % NODES];
-    let majority: Vec<usize> = world
-        .node_indexes()
-        .filter(|at| !minority.contains(at))
-        .collect();
+    let majority = world.others(&minority);
     world.partition(&minority, &majority);
     let puts = number_from("QUORATE_PUTS").unwrap_or(PUTS) / PARTITIONS / CLIENTS;
     let client = async |client: u64, puts: u64, phase: &str| {
@@ -116,7 +94,7 @@ async fn run_partition(
             let key = format!("key-{number}-{phase}-{client}-{turn}");
             let started = Instant::now();
             let at = minority[world.random_below(2) as usize];
-            let rung = put(world, at, &key, majority[0]).await;
+            let rung = checked_put(world, at, &key, majority[0]).await;
             results.push((key, started, rung));
             let pause = world.random_below(PAUSE_MAX_MILLISECONDS);
             tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -156,7 +134,7 @@ fn ladders_serve_during_partitions_and_recover() {
             run_partition(&world, number, &mut rungs, &mut keys).await;
         }
         println!("puts during partitions, by rung: {rungs:?}");
-        for at in world.node_indexes() {
+        for at in world.all() {
             let raft = world.process(at).map(|process| process.raft);
             let failed = raft.and_then(|raft| raft.log().failed());
             if let Some(error) = failed {
@@ -167,12 +145,9 @@ fn ladders_serve_during_partitions_and_recover() {
             rungs.get(&1).is_some_and(|results| *results > 0),
             "{rungs:?}"
         );
-        world.await_logs(EQUAL_WITHIN).await;
-        world.await_overlays_empty(EMPTY_WITHIN).await;
+        world.await_drained().await;
         for key in &keys {
-            let shown = world
-                .read(world.random_node(), key, Level::Linearizable)
-                .await;
+            let shown = world.read(world.random_node(), key, LINEARIZABLE).await;
             let texts = shown.unwrap().texts();
             if texts != [key.as_str()] {
                 world.report_violation(format!("{key} shows {texts:?}"));

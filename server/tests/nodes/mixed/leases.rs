@@ -5,17 +5,17 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::planted::Bug;
 use tokio::time::Instant;
 
 use crate::mixed::checks::EMPTY_WITHIN;
-use crate::mixed::requests::{Level, ONE, Outcome, WriteContext};
+use crate::mixed::requests::{Level, Outcome, WriteContext};
 use crate::mixed::run::{assert_bug_detected, assert_no_violations, run_seeds};
 use crate::mixed::storm::{Storm, faults};
 use crate::mixed::world::{Settings, SharedCluster, TestCluster};
+use crate::requests::{Call, LINEARIZABLE, Leveled, ONE, batch, lease_grant, op_put_leased, put};
 
 const CLIENTS: u64 = 3;
 const TTL: Duration = Duration::from_secs(3);
@@ -26,27 +26,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(50);
 
 async fn grant(world: &TestCluster, at: usize) -> Outcome<u64> {
-    let request = Request::LeaseGrant(v1::LeaseGrantRequest {
-        keyspace: world.keyspace().to_owned(),
-        ttl_ms: u64::try_from(TTL.as_millis()).unwrap(),
-        ..v1::LeaseGrantRequest::default()
-    });
-    match world.request(at, REQUEST_TIMEOUT, request).await {
-        Outcome::Done(Response::LeaseGrant(granted)) => Outcome::Done(granted.id),
-        Outcome::Done(other) => panic!("{other:?}"),
-        Outcome::Refused(reason) => Outcome::Refused(reason),
-        Outcome::Unknown(reason) => Outcome::Unknown(reason),
-    }
+    let request = lease_grant(world.keyspace(), 0, TTL.as_millis() as u64);
+    let granted = world.request(at, REQUEST_TIMEOUT, request).await;
+    granted.map(|granted| granted.id)
 }
 
 fn put_request(world: &TestCluster, key: &str, lease: u64, level: Level) -> v1::PutRequest {
     v1::PutRequest {
-        keyspace: world.keyspace().to_owned(),
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        value: Bytes::from(leased_value(key)),
-        consistency: level.to_proto(),
         lease,
-        ..v1::PutRequest::default()
+        ..put(world.keyspace(), key, &leased_value(key)).at(level)
     }
 }
 
@@ -60,52 +48,19 @@ fn unleased_value(key: &str) -> String {
     format!("free {key}")
 }
 
-async fn put_leased(world: &TestCluster, at: usize, key: &str, lease: u64) -> Outcome<Response> {
-    let put = put_request(world, key, lease, Level::Linearizable);
-    world.request(at, REQUEST_TIMEOUT, Request::Put(put)).await
-}
-
-async fn put_unleased(
-    world: &TestCluster,
-    at: usize,
-    key: &str,
-    level: Level,
-    write_context: &WriteContext,
-) {
-    let value = unleased_value(key);
-    world
-        .put(at, key, &value, level, write_context)
-        .await
-        .unwrap();
-}
-
-async fn read_values(
-    world: &TestCluster,
-    at: usize,
-    key: &str,
-    level: Level,
-) -> Option<Vec<String>> {
-    let read = world.read(at, key, level).await.done()?;
-    Some(read.texts())
+async fn put_leased(world: &TestCluster, at: usize, key: &str, lease: u64) -> Outcome<()> {
+    let put = put_request(world, key, lease, LINEARIZABLE);
+    world.request(at, REQUEST_TIMEOUT, put).await.map(drop)
 }
 
 /// Waits until a key has exactly these values, in both stores and at every primary.
 async fn await_values(world: &TestCluster, key: &str, texts: &[String], within: Duration) {
     let deadline = Instant::now() + within;
+    let texts = Vec::from_iter(texts.iter().map(String::as_str));
     for at in world.primaries() {
-        for level in [Level::Linearizable, ONE] {
-            loop {
-                let now = read_values(world, at, key, level).await;
-                if now.as_deref() == Some(texts) {
-                    break;
-                }
-                if Instant::now() > deadline {
-                    world.report_violation(format!(
-                        "{key} is {now:?} at {at} {level:?}, not {texts:?}"
-                    ));
-                    return;
-                }
-                tokio::time::sleep(Duration::from_millis(20)).await;
+        for level in [LINEARIZABLE, ONE] {
+            if !world.await_values(at, key, level, &texts, deadline).await {
+                return;
             }
         }
     }
@@ -114,10 +69,11 @@ async fn await_values(world: &TestCluster, key: &str, texts: &[String], within: 
 #[test]
 fn lease_expiry_deletes_only_leased_values() {
     assert_no_violations(1, Settings::default(), |world| async move {
-        let leader = world.leader().await;
-        let mut others = world.primaries();
-        others.retain(|at| *at != leader);
-        let isolated = others[0];
+        let (leader, [isolated, _]) = world.followers().await;
+        let put_unleased = async |at, key: &str, level, write_context: &WriteContext| {
+            let value = unleased_value(key);
+            world.must_put(at, key, &value, level, write_context).await;
+        };
         let keys = ["alone", "beside", "over", "late", "again"];
         let lease = grant(&world, leader).await.unwrap();
         let since = Instant::now();
@@ -128,21 +84,24 @@ fn lease_expiry_deletes_only_leased_values() {
         }
         // An eventual write that has not seen the leased value, one that has, and a strong write.
         let nothing = WriteContext::empty();
-        put_unleased(&world, leader, "beside", ONE, &nothing).await;
+        put_unleased(leader, "beside", ONE, &nothing).await;
         let read = world.read(leader, "over", ONE).await.unwrap();
-        put_unleased(&world, leader, "over", ONE, &WriteContext::from_read(&read)).await;
-        let strong = Level::Linearizable;
-        put_unleased(&world, leader, "again", strong, &WriteContext::default()).await;
+        put_unleased(leader, "over", ONE, &WriteContext::from_read(&read)).await;
+        let strong = LINEARIZABLE;
+        put_unleased(leader, "again", strong, &WriteContext::default()).await;
         let both = [unleased_value("beside"), leased_value("beside")];
         await_values(&world, "beside", &both, GONE_WITHIN).await;
         await_values(&world, "over", &[unleased_value("over")], GONE_WITHIN).await;
         // A write that reaches the log only after the lease has expired.
         world.isolate(isolated);
-        put_unleased(&world, isolated, "late", ONE, &nothing).await;
-        while read_values(&world, leader, "alone", strong).await != Some(Vec::new()) {
-            assert!(since.elapsed() < TTL + GONE_WITHIN, "never expired");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        put_unleased(isolated, "late", ONE, &nothing).await;
+        let deadline = since + TTL + GONE_WITHIN;
+        assert!(
+            world
+                .await_values(leader, "alone", strong, &[], deadline)
+                .await,
+            "never expired"
+        );
         assert!(since.elapsed() >= TTL, "gone after {:?}", since.elapsed());
         world.network.heal();
         world.await_overlays_empty(EMPTY_WITHIN).await;
@@ -158,38 +117,18 @@ fn an_eventual_write_cannot_have_a_lease() {
     assert_no_violations(2, Settings::default(), |world| async move {
         let leader = world.leader().await;
         let lease = grant(&world, leader).await.unwrap();
-        let refused = |outcome: Outcome<Response>| match outcome {
-            Outcome::Refused(reason) => {
-                assert!(reason.contains("--level linearizable"), "{reason}")
-            }
-            other => panic!("{other:?}"),
-        };
-        let put = put_request(&world, "k", lease, ONE);
-        refused(
-            world
-                .request(leader, REQUEST_TIMEOUT, Request::Put(put))
-                .await,
-        );
-        let put = v1::operation::Put {
-            key: "k".into(),
-            lease,
-            ..v1::operation::Put::default()
-        };
-        let batch = |level: Level| v1::BatchRequest {
-            keyspace: world.keyspace().to_owned(),
-            operations: vec![v1::Operation {
-                operation: Some(v1::operation::Operation::Put(put.clone())),
-            }],
-            consistency: level.to_proto(),
-            ..v1::BatchRequest::default()
-        };
-        refused(
-            world
-                .request(leader, REQUEST_TIMEOUT, Request::Batch(batch(ONE)))
-                .await,
-        );
+        let refused =
+            async |request: Request| match world.request(leader, REQUEST_TIMEOUT, request).await {
+                Outcome::Refused(reason) => {
+                    assert!(reason.contains("--level linearizable"), "{reason}")
+                }
+                other => panic!("{other:?}"),
+            };
+        refused(put_request(&world, "k", lease, ONE).untyped()).await;
+        let leased = batch(world.keyspace(), vec![op_put_leased("k", "", lease)]);
+        refused(leased.clone().at(ONE).untyped()).await;
         await_values(&world, "k", &[], REQUEST_TIMEOUT).await;
-        let batch = Request::Batch(batch(Level::Linearizable));
+        let batch = leased.at(LINEARIZABLE);
         world.request(leader, REQUEST_TIMEOUT, batch).await.unwrap();
         await_values(&world, "k", &[String::new()], REQUEST_TIMEOUT).await;
         await_values(&world, "k", &[], TTL + GONE_WITHIN).await;
@@ -218,16 +157,8 @@ async fn one_key(world: &TestCluster, key: String, keys: &Keys) {
     let Some(write_context) = write_context else {
         return keys.borrow_mut().push((key, false));
     };
-    match world
-        .put(
-            world.random_node(),
-            &key,
-            &unleased_value(&key),
-            ONE,
-            &write_context,
-        )
-        .await
-    {
+    let (at, value) = (world.random_node(), unleased_value(&key));
+    match world.put(at, &key, &value, ONE, &write_context).await {
         Outcome::Done(_) => keys.borrow_mut().push((key, true)),
         Outcome::Refused(_) => keys.borrow_mut().push((key, false)),
         // The write may or may not have been applied.
@@ -260,15 +191,11 @@ async fn leases_in_a_storm(world: SharedCluster) {
 
 #[test]
 fn leases_expire_and_siblings_survive_under_faults() {
-    let name = "leases_expire_and_siblings_survive_under_faults";
-    run_seeds(name, 8, &Settings::default(), leases_in_a_storm);
+    run_seeds(&Settings::default(), leases_in_a_storm);
 }
 
 #[test]
 fn detects_expiry_deleting_siblings() {
-    let settings = Settings {
-        planted: Bug::EndSiblings.into(),
-        ..Settings::default()
-    };
+    let settings = Settings::with_bug(Bug::EndSiblings);
     assert_bug_detected(20, &settings, &["not [\"free "], leases_in_a_storm);
 }

@@ -2,8 +2,8 @@
 //! power loss. The log commits a single history, no acknowledged write is lost, no replaced value
 //! reappears, and all overlays drain.
 //!
-//! `QUORATE_SEEDS` sets the number of seeds per test, and `QUORATE_SEED` the first one. The negative
-//! controls plant a bug, and fail if no seed detects it.
+//! `QUORATE_SEEDS` sets the number of seeds per test (three by default), and `QUORATE_SEED` the first one.
+//! The negative controls plant a bug, and fail if no seed detects it.
 //!
 //! A run is fully deterministic only if tokio is built with `--cfg tokio_unstable`. Otherwise tokio
 //! wakes the tasks that wait for one value in random order.

@@ -1,6 +1,6 @@
 //! Plants known bugs of mixed keyspaces one at a time. The randomized fault tests must detect each.
 
-use quorate_types::planted::{Bug, Bugs};
+use quorate_types::planted::Bug;
 
 use crate::mixed::run::assert_bug_detected;
 use crate::mixed::storm::{Storm, storm};
@@ -13,11 +13,8 @@ const LOST_WRITE: [&str; 3] = [
     "without a cause",
 ];
 
-fn assert_detected(seeds: u64, planted: Bugs, parameters: Storm) {
-    let settings = Settings {
-        planted,
-        ..Settings::default()
-    };
+fn assert_detected(seeds: u64, bug: Bug, parameters: Storm) {
+    let settings = Settings::with_bug(bug);
     assert_bug_detected(seeds, &settings, &LOST_WRITE, |world| {
         storm(world, parameters)
     });
@@ -25,35 +22,27 @@ fn assert_detected(seeds: u64, planted: Bugs, parameters: Storm) {
 
 #[test]
 fn detects_trimming_rows_when_absorption_is_proposed() {
-    let planted = Bug::TrimWhenProposed.into();
-    assert_detected(100, planted, Storm::ALL);
+    assert_detected(100, Bug::TrimWhenProposed, Storm::ALL);
 }
 
 #[test]
 fn detects_unseeded_row() {
-    let planted = Bug::RowWithoutSeed.into();
-    assert_detected(100, planted, Storm::ALL);
+    assert_detected(100, Bug::RowWithoutSeed, Storm::ALL);
 }
 
 #[test]
 fn detects_clock_merge_ahead_of_the_log() {
-    let planted = Bug::ClockWithoutLog.into();
-    assert_detected(300, planted, Storm::SINGLE_LINK);
+    assert_detected(300, Bug::ClockWithoutLog, Storm::SINGLE_LINK);
 }
 
 #[test]
 fn detects_base_advancing_before_its_keys() {
-    let planted = Bug::BaseWhileFresh.into();
-    assert_detected(100, planted, Storm::BUSY);
+    assert_detected(100, Bug::BaseWhileFresh, Storm::BUSY);
 }
 
 #[test]
 fn detects_snapshot_without_the_clock() {
-    let planted = Bug::SnapshotWithoutClock.into();
-    let settings = Settings {
-        planted,
-        ..Settings::default()
-    };
+    let settings = Settings::with_bug(Bug::SnapshotWithoutClock);
     assert_bug_detected(1_000, &settings, &["committed states differ"], |world| {
         storm(world, Storm::ALL)
     });

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_proto::internal::envelope::Body;
+use quorate_simulate::{node_id, node_index};
 
 use crate::mixed::requests::{ALL, WriteContext};
 use crate::mixed::run::assert_no_violations;
-use crate::mixed::world::{Settings, node_id};
+use crate::mixed::world::Settings;
 
 const KEY: &str = "key-0";
 /// Long enough for replication, absorption and heartbeats.
@@ -18,11 +19,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 fn a_forwarded_put_redelivered_after_a_restart_does_not_revive_its_value() {
     assert_no_violations(1, Settings::default(), async |world| {
         tokio::time::sleep(SETTLE_TIME).await;
-        let primaries = world.primaries();
-        let outside = world
-            .node_indexes()
-            .find(|at| !primaries.contains(at))
-            .unwrap();
+        let outside = world.stand_in();
         let forwarded = Arc::new(Mutex::new(None));
         let captured = forwarded.clone();
         world.network.watch(move |_, to, _, envelope, _| {
@@ -31,14 +28,11 @@ fn a_forwarded_put_redelivered_after_a_restart_does_not_revive_its_value() {
             }
         });
         let nothing = WriteContext::empty();
-        world.put(outside, KEY, "old", ALL, &nothing).await.unwrap();
+        world.must_put(outside, KEY, "old", ALL, &nothing).await;
         let (coordinator, envelope) = forwarded.lock().clone().unwrap();
-        let at = world
-            .node_indexes()
-            .find(|at| node_id(*at) == coordinator)
-            .unwrap();
+        let at = node_index(coordinator);
         let saw = WriteContext::from_read(&world.read(at, KEY, ALL).await.unwrap());
-        world.put(at, KEY, "new", ALL, &saw).await.unwrap();
+        world.must_put(at, KEY, "new", ALL, &saw).await;
 
         world.kill(at);
         world.restart(at).await;
@@ -48,7 +42,7 @@ fn a_forwarded_put_redelivered_after_a_restart_does_not_revive_its_value() {
         handler.receive(node_id(outside), vec![envelope]);
         tokio::time::sleep(SETTLE_TIME).await;
 
-        for node in world.node_indexes() {
+        for node in world.all() {
             assert_eq!(world.read(node, KEY, ALL).await.unwrap().texts(), ["new"]);
         }
     });

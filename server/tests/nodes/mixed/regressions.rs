@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use quorate_cluster::environment::Clock;
 use quorate_eventual::EventualOptions;
-use quorate_proto::v1;
+use quorate_simulate::node_id;
 use quorate_types::planted::Bug;
 
 use crate::mixed::checks::{EMPTY_WITHIN, check_keys};
-use crate::mixed::requests::{Level, ONE, Outcome, WriteContext};
+use crate::mixed::requests::{Outcome, WriteContext};
 use crate::mixed::run::{assert_no_violations, run};
-use crate::mixed::world::{Settings, SharedCluster, node_id};
+use crate::mixed::world::{Settings, SharedCluster};
+use crate::requests::{LINEARIZABLE, ONE};
 
 const KEY: &str = "key-0";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,7 +27,7 @@ fn a_new_unchanged_overlay_row_is_counted() {
             .lock()
             .begin(KEY, Some("value"), [].into(), true, None);
         let write_context = WriteContext::default();
-        let put = world.put(at, KEY, "value", Level::Linearizable, &write_context);
+        let put = world.put(at, KEY, "value", LINEARIZABLE, &write_context);
         put.await.unwrap();
         for primary in world.primaries() {
             world.read(primary, KEY, ONE).await.unwrap();
@@ -55,17 +55,11 @@ fn a_new_unchanged_overlay_row_is_counted() {
 fn a_put_whose_first_coordinator_is_lost_is_not_reported_as_failed() {
     assert_no_violations(3, Settings::default(), |world| async move {
         let primaries = world.primaries();
-        let outside = world
-            .node_indexes()
-            .find(|at| !primaries.contains(at))
-            .unwrap();
+        let outside = world.stand_in();
         for primary in &primaries {
             world.network.block(node_id(*primary), node_id(outside));
         }
-        let level = Level::Eventual {
-            copies: v1::Copies::All,
-            strict: true,
-        };
+        let level = "eventual:all,strict";
         // No request ID: with one, the gateway would not retry.
         let write_context = WriteContext::empty();
         let put = world.put_within(
@@ -107,17 +101,9 @@ fn a_put_with_a_request_id_has_one_dot_after_coordinator_loss() {
     for delay in 0..12 {
         assert_no_violations(delay, Settings::default(), |world| async move {
             let primaries = world.primaries();
-            let outside = world
-                .node_indexes()
-                .find(|at| !primaries.contains(at))
-                .unwrap();
+            let outside = world.stand_in();
             let write_context = WriteContext {
-                id: Some(v1::RequestId {
-                    client: 7,
-                    sequence: 1,
-                    first_tried: world.clock(outside).now().0,
-                    retry_age_us: None,
-                }),
+                id: Some(world.request_id(7, 1)),
                 ..WriteContext::empty()
             };
             let breaking = async {
@@ -182,10 +168,7 @@ fn detects_clock_merge_over_outdated_rows() {
 
 /// Heals the partition after `heal` writes.
 async fn run_clock_wait(world: SharedCluster, heal: u64) {
-    let leader = world.leader().await;
-    let mut primaries = world.primaries();
-    primaries.retain(|at| *at != leader);
-    let (link, isolated) = (primaries[0], primaries[1]);
+    let (leader, [link, isolated]) = world.followers().await;
     let key = |number: u64| format!("key-{number}");
     let keys: Vec<String> = (0..KEYS).map(key).collect();
     world.partition(&[isolated], &[leader]);
@@ -196,10 +179,7 @@ async fn run_clock_wait(world: SharedCluster, heal: u64) {
             ledger.begin(key, Some(value), [].into(), false, None)
         };
         let number = begun(key);
-        let stored = world
-            .put(at, key, value, ONE, &write_context)
-            .await
-            .unwrap();
+        let stored = world.must_put(at, key, value, ONE, &write_context).await;
         world
             .ledger
             .lock()
@@ -253,49 +233,29 @@ fn a_large_follower_overlay_drains_during_leader_writes() {
         ..defaults
     };
     assert_no_violations(1, settings, |world| async move {
-        let leader = world.leader().await;
-        let follower = world
-            .primaries()
-            .into_iter()
-            .find(|at| *at != leader)
-            .unwrap();
+        let (leader, [follower, _]) = world.followers().await;
         let (write_context, value) = (WriteContext::default(), "v".repeat(2_000));
         world.isolate(follower);
         // This put and delete leave a trace only in the clock.
         world
-            .put(follower, "gone", "v", ONE, &write_context)
-            .await
-            .unwrap();
+            .must_put(follower, "gone", "v", ONE, &write_context)
+            .await;
         world
             .delete(follower, "gone", (ONE, REQUEST_TIMEOUT), 0, &write_context)
             .await
             .unwrap();
         for number in 0..ROWS {
+            let key = format!("far-{number}");
             world
-                .put(
-                    follower,
-                    &format!("far-{number}"),
-                    &value,
-                    ONE,
-                    &write_context,
-                )
-                .await
-                .unwrap();
+                .must_put(follower, &key, &value, ONE, &write_context)
+                .await;
         }
         tokio::time::sleep(Duration::from_secs(10)).await;
         world.network.heal();
         let writes = async {
             for number in 0.. {
-                world
-                    .put(
-                        leader,
-                        &format!("near-{}", number % 20),
-                        "v",
-                        ONE,
-                        &write_context,
-                    )
-                    .await
-                    .done();
+                let key = format!("near-{}", number % 20);
+                world.put(leader, &key, "v", ONE, &write_context).await;
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };

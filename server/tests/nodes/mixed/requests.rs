@@ -4,60 +4,29 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_cluster::environment::Clock;
+use quorate_proto::v1;
 use quorate_types::causal::{Actor, Binding, Context as Sealed, Dot, Dots, log_dot};
 use quorate_types::{Effect, Revision};
+use tokio::time::Instant;
 
 use crate::mixed::world::TestCluster;
+use crate::requests::{
+    Call, Causal, LINEARIZABLE, Leveled, Retryable, compare_and_set, delete, get, history, put,
+    request_id,
+};
 
-/// The consistency levels that these tests use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Level {
-    Linearizable,
-    /// Linearizable, after the log has absorbed the writes that a majority of primaries holds.
-    Fenced,
-    Stale,
-    Eventual {
-        copies: v1::Copies,
-        strict: bool,
-    },
-}
+/// A consistency level, in the notation of [`level`](crate::requests::level).
+pub type Level = &'static str;
 
-pub const ONE: Level = eventual(v1::Copies::One);
-pub const QUORUM: Level = eventual(v1::Copies::Quorum);
-pub const ALL: Level = eventual(v1::Copies::All);
+/// Linearizable, after the log has absorbed the writes that a majority of primaries holds.
+pub const FENCED: Level = "linearizable,fenced";
+pub const STALE: Level = "stale";
+pub const QUORUM: Level = "eventual:quorum";
+pub const ALL: Level = "eventual:all";
 
-const fn eventual(copies: v1::Copies) -> Level {
-    Level::Eventual {
-        copies,
-        strict: false,
-    }
-}
-
-impl Level {
-    pub fn to_proto(self) -> Option<v1::Consistency> {
-        let rung = match self {
-            Level::Linearizable | Level::Fenced => v1::Rung {
-                level: v1::Level::Linearizable as i32,
-                ..v1::Rung::default()
-            },
-            Level::Stale => v1::Rung {
-                level: v1::Level::Stale as i32,
-                ..v1::Rung::default()
-            },
-            Level::Eventual { copies, strict } => v1::Rung {
-                level: v1::Level::Eventual as i32,
-                copies: copies as i32,
-                strict,
-                ..v1::Rung::default()
-            },
-        };
-        Some(v1::Consistency {
-            fence: self == Level::Fenced,
-            rungs: vec![rung],
-            ..v1::Consistency::default()
-        })
-    }
+pub fn is_eventual(level: Level) -> bool {
+    level.starts_with("eventual")
 }
 
 /// The outcome of a request.
@@ -86,7 +55,7 @@ impl<T> Outcome<T> {
         }
     }
 
-    fn map<U>(self, with: impl FnOnce(T) -> U) -> Outcome<U> {
+    pub fn map<U>(self, with: impl FnOnce(T) -> U) -> Outcome<U> {
         match self {
             Outcome::Done(done) => Outcome::Done(with(done)),
             Outcome::Refused(reason) => Outcome::Refused(reason),
@@ -110,17 +79,13 @@ pub struct ReadResult {
 impl ReadResult {
     pub fn from_response(got: v1::GetResponse, level: Level) -> ReadResult {
         let receipt = got.receipt.unwrap_or_default();
-        let revision = match level {
-            Level::Linearizable | Level::Fenced | Level::Stale => {
-                got.entry.as_ref().map_or(0, |e| e.revision)
-            }
-            Level::Eventual { .. } => 0,
-        };
+        let logged = got.entry.as_ref().filter(|_| !is_eventual(level));
+        let revision = logged.map_or(0, |entry| entry.revision);
         let typed = got.typed.and_then(|typed| typed.value);
         let plain = got.entry.into_iter().chain(got.siblings);
         let values = plain
             .filter(|_| typed.is_none())
-            .map(|entry| (dot_of(&entry), entry.value));
+            .map(|entry| (dot_from_response(&entry.dot, entry.revision), entry.value));
         ReadResult {
             values: values.collect(),
             revision,
@@ -139,29 +104,12 @@ impl ReadResult {
     }
 }
 
-fn dot_of(entry: &v1::KeyValue) -> Dot {
-    dot_from_response(&entry.dot, entry.revision)
-}
-
-/// Parses `log:COUNT` and `NODE.INCARNATION:COUNT`.
-pub fn parse_dot(text: &str) -> Dot {
-    let (actor, counter) = text.rsplit_once(':').unwrap();
-    let actor = match actor.split_once('.') {
-        None => Actor::LOG,
-        Some((disk, start)) => Actor {
-            disk: u64::from_str_radix(disk, 16).unwrap(),
-            start: start.parse().unwrap(),
-        },
-    };
-    Dot::new(actor, counter.parse().unwrap())
-}
-
-/// The dot of a write, from the fields of its response.
+/// The dot of a write, from the fields of its response. `dot` is `log:COUNT`, `NODE.INCARNATION:COUNT` or empty.
 pub fn dot_from_response(dot: &str, revision: u64) -> Dot {
-    if dot.is_empty() {
-        log_dot(Revision(revision))
-    } else {
-        parse_dot(dot)
+    match dot.strip_prefix("log:") {
+        Some(counter) => Dot::new(Actor::LOG, counter.parse().unwrap()),
+        None if dot.is_empty() => log_dot(Revision(revision)),
+        None => dot.parse().unwrap(),
     }
 }
 
@@ -179,6 +127,10 @@ impl WriteContext {
             context: Some(read.context.clone()),
             id: None,
         }
+    }
+
+    pub fn attach<Write: Causal + Retryable>(&self, write: Write) -> Write {
+        write.with_context(self.context.clone()).with_id(self.id)
     }
 
     pub fn empty() -> WriteContext {
@@ -207,19 +159,19 @@ impl WriteResult {
 
 /// Requests through a node's gateway.
 impl TestCluster {
-    pub async fn request(
+    pub async fn request<C: Call>(
         &self,
         at: usize,
         timeout: Duration,
-        request: Request,
-    ) -> Outcome<Response> {
+        request: C,
+    ) -> Outcome<C::Response> {
         let Some(mut process) = self.process(at) else {
             return Outcome::Refused("the node is not running".to_owned());
         };
-        match process.serve(request, timeout).await {
+        match process.serve(request.untyped(), timeout).await {
             Some(Ok(response)) => {
                 self.count_response();
-                Outcome::Done(response)
+                Outcome::Done(C::typed(response))
             }
             Some(Err(error)) if error.effect() == Effect::None => {
                 Outcome::Refused(error.to_string())
@@ -243,17 +195,10 @@ impl TestCluster {
         revision: u64,
         timeout: Duration,
     ) -> Outcome<ReadResult> {
-        let request = Request::Get(v1::GetRequest {
-            keyspace: self.keyspace().to_owned(),
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            consistency: level.to_proto(),
-            at_revision: revision,
-        });
+        let mut request = get(self.keyspace(), key).at(level);
+        request.at_revision = revision;
         let got = self.request(at, timeout, request).await;
-        got.map(|response| match response {
-            Response::Get(got) => ReadResult::from_response(got, level),
-            other => panic!("{other:?}"),
-        })
+        got.map(|got| ReadResult::from_response(got, level))
     }
 
     pub async fn put(
@@ -269,6 +214,36 @@ impl TestCluster {
             .await
     }
 
+    /// A put that must succeed.
+    pub async fn must_put(
+        &self,
+        at: usize,
+        key: &str,
+        value: &str,
+        level: Level,
+        write_context: &WriteContext,
+    ) -> WriteResult {
+        let stored = self.put(at, key, value, level, write_context).await;
+        stored.unwrap()
+    }
+
+    /// Waits until a read shows just these values. Otherwise reports a violation and returns false.
+    pub async fn await_values(
+        &self,
+        at: usize,
+        key: &str,
+        level: Level,
+        values: &[&str],
+        deadline: Instant,
+    ) -> bool {
+        let problem = async || {
+            let texts = self.read(at, key, level).await.done().map(|it| it.texts());
+            let is_wrong = texts.as_deref().is_none_or(|texts| texts != values);
+            is_wrong.then(|| format!("{key} is {texts:?} at {at} {level}, not {values:?}"))
+        };
+        self.check_by(deadline, 20, problem).await
+    }
+
     pub async fn put_within(
         &self,
         at: usize,
@@ -277,21 +252,9 @@ impl TestCluster {
         (level, timeout): (Level, Duration),
         write_context: &WriteContext,
     ) -> Outcome<WriteResult> {
-        let request = Request::Put(v1::PutRequest {
-            keyspace: self.keyspace().to_owned(),
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            value: Bytes::copy_from_slice(value.as_bytes()),
-            consistency: level.to_proto(),
-            ttl_ms: 0,
-            request_id: write_context.id,
-            context: write_context.context.clone(),
-            lease: 0,
-        });
-        let put = self.request(at, timeout, request).await;
-        put.map(|response| match response {
-            Response::Put(put) => WriteResult::from_response(&put.dot, put.revision),
-            other => panic!("{other:?}"),
-        })
+        let request = write_context.attach(put(self.keyspace(), key, value).at(level));
+        let stored = self.request(at, timeout, request).await;
+        stored.map(|put| WriteResult::from_response(&put.dot, put.revision))
     }
 
     /// Deletes a key. An `if_revision` of 0 makes it unconditional.
@@ -303,20 +266,11 @@ impl TestCluster {
         if_revision: u64,
         write_context: &WriteContext,
     ) -> Outcome<WriteResult> {
-        let request = Request::Delete(v1::DeleteRequest {
-            keyspace: self.keyspace().to_owned(),
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            consistency: level.to_proto(),
-            if_revision,
-            request_id: write_context.id,
-            context: write_context.context.clone().filter(|_| if_revision == 0),
-            ..v1::DeleteRequest::default()
-        });
+        let mut request = write_context.attach(delete(self.keyspace(), key).at(level));
+        request.if_revision = if_revision;
+        request.context = request.context.filter(|_| if_revision == 0);
         let deleted = self.request(at, timeout, request).await;
-        deleted.map(|response| match response {
-            Response::Delete(deleted) => WriteResult::from_response(&deleted.dot, deleted.revision),
-            other => panic!("{other:?}"),
-        })
+        deleted.map(|deleted| WriteResult::from_response(&deleted.dot, deleted.revision))
     }
 
     /// Returns `None` if the comparison failed. A `revision` of 0 expects the key to be absent.
@@ -333,65 +287,26 @@ impl TestCluster {
             0 => State::Absent(true),
             revision => State::Revision(revision),
         };
-        let request = Request::CompareAndSet(v1::CompareAndSetRequest {
-            keyspace: self.keyspace().to_owned(),
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            expect: Some(v1::Expect { state: Some(state) }),
-            value: Bytes::copy_from_slice(value.as_bytes()),
-            ttl_ms: 0,
-            consistency: Level::Linearizable.to_proto(),
-            request_id: write_context.id,
-            lease: 0,
-        });
+        let request = compare_and_set(self.keyspace(), key, state, value);
+        let request = request.at(LINEARIZABLE).with_id(write_context.id);
         let set = self.request(at, timeout, request).await;
-        set.map(|response| match response {
-            Response::CompareAndSet(set) => set
-                .succeeded
-                .then(|| WriteResult::from_response("", set.revision)),
-            other => panic!("{other:?}"),
+        set.map(|set| {
+            set.succeeded
+                .then(|| WriteResult::from_response("", set.revision))
         })
     }
 
-    /// Changes a typed key.
-    pub async fn change(
-        &self,
-        at: usize,
-        key: &str,
-        change: v1::change::Change,
-        (level, timeout): (Level, Duration),
-        write_context: &WriteContext,
-    ) -> Outcome<()> {
-        let request = Request::Update(v1::UpdateRequest {
-            keyspace: self.keyspace().to_owned(),
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            change: Some(v1::Change {
-                change: Some(change),
-            }),
-            consistency: level.to_proto(),
-            context: write_context.context.clone(),
-            request_id: write_context.id,
-            ttl_ms: 0,
-        });
-        self.request(at, timeout, request).await.map(drop)
+    /// A request ID, so that the write can be retried.
+    pub fn request_id(&self, client: u64, sequence: u64) -> v1::RequestId {
+        request_id(client, sequence, self.clock(0).now())
     }
 
     /// The revisions of all committed versions of a key, oldest first.
     pub async fn revisions(&self, at: usize, key: &str) -> Outcome<Vec<u64>> {
-        let request = Request::History(v1::HistoryRequest {
-            keyspace: self.keyspace().to_owned(),
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            limit: 0,
-            consistency: Level::Linearizable.to_proto(),
-            ..v1::HistoryRequest::default()
-        });
+        let request = history(self.keyspace(), key).at(LINEARIZABLE);
         let outcome = self.request(at, Duration::from_secs(5), request).await;
-        outcome.map(|response| match response {
-            Response::History(history) => {
-                let revision = |entry: v1::history_response::Entry| entry.version.unwrap().revision;
-                history.entries.into_iter().rev().map(revision).collect()
-            }
-            other => panic!("{other:?}"),
-        })
+        let revision = |entry: v1::history_response::Entry| entry.version.unwrap().revision;
+        outcome.map(|history| history.entries.into_iter().rev().map(revision).collect())
     }
 
     /// Decodes a context into its dots.
@@ -411,7 +326,7 @@ impl TestCluster {
     /// Records the cluster and keyspace that contexts are bound to. At least one node must be running.
     pub fn init_binding(&self) {
         self.binding.get_or_init(|| {
-            let process = self.node_indexes().find_map(|at| self.process(at)).unwrap();
+            let process = self.processes().next().unwrap();
             let catalog = process.raft.catalog();
             let keyspace = catalog.keyspace(self.keyspace()).unwrap();
             let mut identity = [0; 12];

@@ -8,11 +8,11 @@ use quorate_types::causal::{Actor, Clock};
 use quorate_types::planted::{Bug, Bugs};
 use tokio::time::Instant;
 
-use crate::mixed::checks::{EMPTY_WITHIN, EQUAL_WITHIN};
-use crate::mixed::requests::{Level, ONE, WriteContext};
+use crate::mixed::requests::WriteContext;
 use crate::mixed::run::{assert_bug_detected, run_seeds};
 use crate::mixed::storm::{Storm, storm};
 use crate::mixed::world::{NODES, Settings, SharedCluster, TIMEOUT};
+use crate::requests::{LINEARIZABLE, ONE};
 
 /// Number of node restarts, unless `QUORATE_RESTARTS` is set.
 const RESTARTS_DEFAULT: u64 = 40;
@@ -45,16 +45,11 @@ async fn restart_repeatedly(world: SharedCluster) {
         tokio::time::sleep(Duration::from_millis(world.random_below(100))).await;
     }
     world.heal_all().await;
-    let started = Instant::now();
-    while let Some(problem) = large_clock(&world) {
-        if started.elapsed() > TIMEOUT {
-            world.report_violation(problem);
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
-    world.await_logs(EQUAL_WITHIN).await;
-    world.await_overlays_empty(EMPTY_WITHIN).await;
+    let deadline = Instant::now() + TIMEOUT;
+    world
+        .check_by(deadline, 500, async || large_clock(&world))
+        .await;
+    world.await_drained().await;
 }
 
 /// Reports a primary whose eventual or log clock still lists finished incarnations.
@@ -76,22 +71,14 @@ fn large_clock(world: &SharedCluster) -> Option<String> {
 
 #[test]
 fn clocks_stay_small_across_restarts() {
-    run_seeds(
-        "clocks_stay_small_across_restarts",
-        3,
-        &eager_retirement(Bugs::default()),
-        restart_repeatedly,
-    );
+    run_seeds(&eager_retirement(Bugs::default()), restart_repeatedly);
 }
 
 #[test]
 fn retiring_incarnations_loses_nothing() {
-    run_seeds(
-        "retiring_incarnations_loses_nothing",
-        20,
-        &eager_retirement(Bugs::default()),
-        |world| storm(world, Storm::ALL),
-    );
+    run_seeds(&eager_retirement(Bugs::default()), |world| {
+        storm(world, Storm::ALL)
+    });
 }
 
 /// Isolated nodes write, crash before replicating, and restart. Each round leaves an incarnation to retire,
@@ -113,17 +100,16 @@ async fn write_while_isolated(world: SharedCluster) {
         tokio::time::sleep(Duration::from_millis(world.random_below(3_500))).await;
     }
     world.heal_all().await;
-    world.await_logs(EQUAL_WITHIN).await;
-    world.await_overlays_empty(EMPTY_WITHIN).await;
+    world.await_drained().await;
     for key in kept {
         for (at, level) in world
             .primaries()
             .into_iter()
-            .flat_map(|at| [(at, ONE), (at, Level::Linearizable)])
+            .flat_map(|at| [(at, ONE), (at, LINEARIZABLE)])
         {
             let result = world.read(at, &key, level).await.done();
             if result.is_none_or(|result| result.values.len() != 1) {
-                world.report_violation(format!("{key} is lost at node {at}, {level:?}"));
+                world.report_violation(format!("{key} is lost at node {at}, {level}"));
             }
         }
     }
@@ -131,32 +117,17 @@ async fn write_while_isolated(world: SharedCluster) {
 
 #[test]
 fn an_unreplicated_write_survives_retirement() {
-    run_seeds(
-        "an_unreplicated_write_survives_retirement",
-        20,
-        &eager_retirement(Bugs::default()),
-        write_while_isolated,
-    );
+    run_seeds(&eager_retirement(Bugs::default()), write_while_isolated);
 }
 
 #[test]
 fn detects_retirement_before_the_last_repair() {
-    let planted = Bug::CloseBeforeRepair.into();
-    assert_bug_detected(
-        300,
-        &eager_retirement(planted),
-        &["is lost"],
-        write_while_isolated,
-    );
+    let settings = eager_retirement(Bug::CloseBeforeRepair.into());
+    assert_bug_detected(300, &settings, &["is lost"], write_while_isolated);
 }
 
 #[test]
 fn detects_retirement_before_repaired_writes_are_absorbed() {
-    let planted = Bug::CloseUnabsorbed.into();
-    assert_bug_detected(
-        300,
-        &eager_retirement(planted),
-        &["is lost"],
-        write_while_isolated,
-    );
+    let settings = eager_retirement(Bug::CloseUnabsorbed.into());
+    assert_bug_detected(300, &settings, &["is lost"], write_while_isolated);
 }

@@ -2,10 +2,13 @@
 
 use std::sync::atomic::Ordering;
 
-use quorate_seeds::number_from;
+use quorate_seeds::{any_seed_finds, seeds};
 use quorate_simulate::{record_panics, seeded_runtime, take_panics};
 
 use crate::mixed::world::{Settings, SharedCluster, TestCluster};
+
+/// Number of seeds of a randomized test, unless `QUORATE_SEEDS` is set.
+pub const SEEDS_DEFAULT: u64 = 3;
 
 /// The result of one seed.
 pub struct RunResult {
@@ -14,14 +17,11 @@ pub struct RunResult {
 }
 
 /// Runs one seed in simulated time.
-pub fn run<Test>(
+pub fn run<Test: Future<Output = ()>>(
     seed: u64,
     settings: Settings,
     test: impl FnOnce(SharedCluster) -> Test,
-) -> RunResult
-where
-    Test: Future<Output = ()>,
-{
+) -> RunResult {
     record_panics();
     let runtime = seeded_runtime(seed);
     runtime.block_on(async {
@@ -38,76 +38,47 @@ where
     })
 }
 
-/// Runs one seed that must show no violation: a scenario, or a seed that once failed.
-pub fn assert_no_violations<Test>(
+/// Runs one seed that must show no violation. Returns the number of responses.
+pub fn assert_no_violations<Test: Future<Output = ()>>(
     seed: u64,
     settings: Settings,
     test: impl FnOnce(SharedCluster) -> Test,
-) where
-    Test: Future<Output = ()>,
-{
+) -> u64 {
     let result = run(seed, settings, test);
     assert_eq!(result.violations, Vec::<String>::new(), "seed {seed}");
+    result.responses
+}
+
+/// The arguments of `cargo test` that select the running test, whose thread is named after it.
+pub fn this_test() -> String {
+    let thread = std::thread::current();
+    format!("--workspace --test nodes {}", thread.name().unwrap_or(""))
 }
 
 /// Runs many seeds. None may show a violation, and together they must complete enough requests.
-pub fn run_seeds<Test>(
-    name: &str,
-    seeds_default: u64,
+pub fn run_seeds<Test: Future<Output = ()>>(
     settings: &Settings,
     test: impl Fn(SharedCluster) -> Test,
-) where
-    Test: Future<Output = ()>,
-{
-    let seeds = number_from("QUORATE_SEEDS").unwrap_or(seeds_default);
-    let first = number_from("QUORATE_SEED").unwrap_or(0);
-    let (mut responses, mut failed) = (0, Vec::new());
-    for seed in first..first + seeds {
-        println!(
-            "seed {seed}; replay: QUORATE_SEED={seed} \
-             QUORATE_SEEDS=1 cargo test -p quorate-server --test nodes {name}"
-        );
-        let result = run(seed, settings.clone(), &test);
-        if !result.violations.is_empty() {
-            println!("seed {seed} failed: {:#?}", result.violations);
-            failed.push(seed);
-        }
-        responses += result.responses;
-    }
-    println!("{seeds} seeds, {responses} responses");
-    assert!(failed.is_empty(), "{name} fails with seeds {failed:?}");
-    assert!(
-        responses >= seeds * 10,
-        "too few responses for {name} to be meaningful: {responses}"
-    );
+) {
+    let seeds = seeds(SEEDS_DEFAULT);
+    let run_seed = |seed| assert_no_violations(seed, settings.clone(), &test);
+    let responses = quorate_seeds::run_seeds(seeds.clone(), &this_test(), run_seed);
+    let is_enough = responses >= (seeds.end - seeds.start) * 10;
+    assert!(is_enough, "too few responses to be meaningful: {responses}");
 }
 
 /// Runs seeds with a planted bug until one reports a violation that contains one of `symptoms`. If
 /// `QUORATE_SHARE` is set, runs that many seeds to completion and prints how many detect the bug.
-pub fn assert_bug_detected<Test>(
-    seeds: u64,
+pub fn assert_bug_detected<Test: Future<Output = ()>>(
+    seeds_max: u64,
     settings: &Settings,
     symptoms: &[&str],
     test: impl Fn(SharedCluster) -> Test,
-) where
-    Test: Future<Output = ()>,
-{
-    let first_violation = |seed: u64| {
+) {
+    let is_symptom = |found: &String| symptoms.iter().any(|it| found.contains(it));
+    let is_detected = any_seed_finds(seeds(seeds_max), |seed| {
         let result = run(seed, settings.clone(), &test);
-        let is_symptom = |found: &String| symptoms.iter().any(|it| found.contains(it));
-        let found = result.violations.into_iter().find(is_symptom)?;
-        println!("found with seed {seed}: {found}");
-        Some(found)
-    };
-    if let Some(sample_size) = number_from("QUORATE_SHARE") {
-        let found = (0..sample_size).filter_map(&first_violation).count();
-        return println!("{found} of {sample_size} seeds detect it; {seeds} are tried");
-    }
-    let seeds = number_from("QUORATE_SEEDS").unwrap_or(seeds);
-    let first = number_from("QUORATE_SEED").unwrap_or(0);
-    let is_detected = (first..first + seeds).any(|seed| first_violation(seed).is_some());
-    assert!(
-        is_detected,
-        "no {symptoms:?} in {seeds} seeds: {settings:?}"
-    );
+        result.violations.into_iter().find(is_symptom)
+    });
+    assert!(is_detected, "no seed shows {symptoms:?}: {settings:?}");
 }

@@ -1,15 +1,15 @@
 //! Eventual scans miss no key at a page boundary, despite concurrent absorption, trimming and deletes.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_proto::v1;
 
-use crate::mixed::requests::{ALL, Level, ONE, Outcome, QUORUM, WriteContext};
+use crate::mixed::requests::{ALL, Level, QUORUM, WriteContext};
 use crate::mixed::run::{assert_no_violations, run_seeds};
 use crate::mixed::world::{Settings, SharedCluster, TIMEOUT, TestCluster};
+use crate::requests::{LINEARIZABLE, Leveled, ONE, scan};
+use crate::tasks::{Stop, Workers};
 
 /// Number of keys that never change.
 const STABLE_KEYS: u64 = 24;
@@ -25,46 +25,32 @@ impl TestCluster {
     /// All rows, with each page fetched through a random node. `None` if a page failed.
     async fn scan(&self, level: Level, reverse: bool) -> Option<Vec<v1::KeyValue>> {
         let mut rows = Vec::new();
-        let mut page_token = Bytes::new();
+        let mut request = scan(self.keyspace(), "").at(level);
+        (request.limit, request.reverse) = (PAGE_ROWS, reverse);
         loop {
-            let request = v1::ScanRequest {
-                keyspace: self.keyspace().to_owned(),
-                consistency: level.to_proto(),
-                limit: PAGE_ROWS,
-                reverse,
-                page_token,
-                ..v1::ScanRequest::default()
-            };
-            let outcome = self
-                .request(self.random_node(), REQUEST_TIMEOUT, Request::Scan(request))
-                .await;
-            let Outcome::Done(Response::Scan(page)) = outcome else {
-                return None;
-            };
+            let page = self.request(self.random_node(), REQUEST_TIMEOUT, request.clone());
+            let page = page.await.done()?;
             rows.extend(page.entries);
             if page.next_page_token.is_empty() {
                 return Some(rows);
             }
-            page_token = page.next_page_token;
+            request.page_token = page.next_page_token;
         }
     }
 }
 
 /// Writes and deletes keys between the unchanged ones, in both stores.
-async fn churn(world: SharedCluster, stop: Arc<AtomicBool>) {
-    while !stop.load(Ordering::Relaxed) {
+async fn churn(world: SharedCluster, stop: Stop) {
+    while !stop.is_set() {
         let key = format!("{}-more", stable_key(world.random_below(STABLE_KEYS)));
         let (at, write_context) = (world.random_node(), WriteContext::default());
-        let level = [ONE, QUORUM, Level::Linearizable][world.random_below(3) as usize];
+        let level = [ONE, QUORUM, LINEARIZABLE][world.random_below(3) as usize];
         let number = world
             .ledger
             .lock()
             .begin(&key, Some("more"), [].into(), false, None);
         if world.percent(60) {
-            world
-                .put(at, &key, "more", level, &write_context)
-                .await
-                .done();
+            world.put(at, &key, "more", level, &write_context).await;
         } else {
             world
                 .delete(at, &key, (level, REQUEST_TIMEOUT), 0, &write_context)
@@ -78,7 +64,7 @@ async fn churn(world: SharedCluster, stop: Arc<AtomicBool>) {
 
 async fn scan_during_churn(world: SharedCluster) {
     for number in 0..STABLE_KEYS {
-        let level = [ALL, Level::Linearizable][(number % 2) as usize];
+        let level = [ALL, LINEARIZABLE][(number % 2) as usize];
         let write_context = WriteContext::default();
         let (at, key) = (world.random_node(), stable_key(number));
         let put = world.put_within(at, &key, "kept", (level, TIMEOUT), &write_context);
@@ -86,10 +72,7 @@ async fn scan_during_churn(world: SharedCluster) {
     }
     // A strong write may reach some views a moment later.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let stop = Arc::new(AtomicBool::new(false));
-    let writers: Vec<_> = (0..3)
-        .map(|_| tokio::spawn(churn(world.clone(), stop.clone())))
-        .collect();
+    let writers = Workers::spawn(&world, 0..3, |world, _, stop| churn(world, stop));
     for _ in 0..SCANS {
         let level = [ONE, QUORUM, ALL][world.random_below(3) as usize];
         let reverse = world.percent(40);
@@ -100,31 +83,23 @@ async fn scan_during_churn(world: SharedCluster) {
             rows.reverse();
         }
         if !rows.is_sorted_by(|one, next| one.key < next.key) {
-            world.report_violation(format!("{level:?}: rows are out of order, or duplicated"));
+            world.report_violation(format!("{level}: rows are out of order, or duplicated"));
         }
         for number in 0..STABLE_KEYS {
             if !rows.iter().any(|row| row.key == stable_key(number)) {
                 world.report_violation(format!(
-                    "{level:?}, reverse: {reverse}: {} is missing",
+                    "{level}, reverse: {reverse}: {} is missing",
                     stable_key(number)
                 ));
             }
         }
     }
-    stop.store(true, Ordering::Relaxed);
-    for writer in writers {
-        writer.await.unwrap();
-    }
+    writers.finish().await;
 }
 
 #[test]
 fn no_key_is_missed_at_a_page_boundary() {
-    run_seeds(
-        "no_key_is_missed_at_a_page_boundary",
-        5,
-        &Settings::default(),
-        scan_during_churn,
-    );
+    run_seeds(&Settings::default(), scan_during_churn);
 }
 
 /// A scan on an isolated node returns its tentative writes together with committed data, and counts
@@ -133,38 +108,23 @@ fn no_key_is_missed_at_a_page_boundary() {
 fn an_eventual_scan_reports_tentative_values() {
     assert_no_violations(1, Settings::default(), |world: SharedCluster| async move {
         let write_context = WriteContext::empty();
-        let leader = world.leader().await;
+        let (leader, [at, _]) = world.followers().await;
         for (key, value) in [("a", "strong"), ("b", "strong")] {
-            let put = world.put(leader, key, value, Level::Linearizable, &write_context);
+            let put = world.put(leader, key, value, LINEARIZABLE, &write_context);
             put.await.unwrap();
         }
-        let at = world
-            .primaries()
-            .into_iter()
-            .find(|at| *at != leader)
-            .unwrap();
         for key in ["a", "b"] {
-            let shown = world.read(at, key, Level::Linearizable).await;
+            let shown = world.read(at, key, LINEARIZABLE).await;
             shown.unwrap();
         }
         world.isolate(at);
         for key in ["b", "c"] {
             world
-                .put(at, key, "tentative", ONE, &write_context)
-                .await
-                .unwrap();
+                .must_put(at, key, "tentative", ONE, &write_context)
+                .await;
         }
-        let request = v1::ScanRequest {
-            keyspace: world.keyspace().to_owned(),
-            consistency: ONE.to_proto(),
-            ..v1::ScanRequest::default()
-        };
-        let outcome = world
-            .request(at, REQUEST_TIMEOUT, Request::Scan(request))
-            .await;
-        let Response::Scan(page) = outcome.unwrap() else {
-            panic!("unexpected response")
-        };
+        let request = scan(world.keyspace(), "").at(ONE);
+        let page = world.request(at, REQUEST_TIMEOUT, request).await.unwrap();
         let rows: Vec<_> = page
             .entries
             .iter()

@@ -2,96 +2,74 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use quorate_cluster::environment::Clock;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use tokio::time::Instant;
 
-use crate::mixed::checks::{EMPTY_WITHIN, EQUAL_WITHIN};
-use crate::mixed::requests::{ALL, Level, ONE, QUORUM, ReadResult, WriteContext};
+use crate::mixed::checks::EMPTY_WITHIN;
+use crate::mixed::requests::{ALL, Level, QUORUM, ReadResult, STALE, WriteContext};
 use crate::mixed::run::assert_no_violations;
-use crate::mixed::world::{Settings, TIMEOUT, TestCluster};
+use crate::mixed::world::{Settings, SharedCluster, TIMEOUT, TestCluster};
+use crate::requests::{LINEARIZABLE, ONE, put};
 
 const KEY: &str = "key";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-const LINEARIZABLE: Level = Level::Linearizable;
 
 impl TestCluster {
-    /// A put that must succeed.
-    async fn must_put(&self, at: usize, value: &str, level: Level, write_context: &WriteContext) {
-        self.put(at, KEY, value, level, write_context)
-            .await
-            .unwrap();
-    }
-
     async fn must_read(&self, at: usize, level: Level) -> ReadResult {
         self.read(at, KEY, level).await.unwrap()
     }
 
+    /// A put of [`KEY`] that must succeed.
+    async fn write(&self, at: usize, value: &str, level: Level, write_context: &WriteContext) {
+        self.must_put(at, KEY, value, level, write_context).await;
+    }
+
+    /// An eventual put that replaces nothing.
+    async fn add_sibling(&self, at: usize, value: &str, level: Level) {
+        self.write(at, value, level, &WriteContext::empty()).await;
+    }
+
+    /// A linearizable put without a context.
+    async fn overwrite(&self, at: usize, value: &str) {
+        self.write(at, value, LINEARIZABLE, &WriteContext::default())
+            .await;
+    }
+
     /// Waits until a read shows just these values.
-    async fn await_values(&self, at: usize, level: Level, values: &[&str]) {
-        let deadline = tokio::time::Instant::now() + TIMEOUT;
-        loop {
-            let texts = self.read(at, KEY, level).await.done().map(|s| s.texts());
-            if texts.as_deref().is_some_and(|texts| texts == values) {
-                return;
-            }
-            if tokio::time::Instant::now() > deadline {
-                return self.report_violation(format!(
-                    "{level:?} at {at} shows {texts:?}, not {values:?}"
-                ));
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+    async fn await_shown(&self, at: usize, level: Level, values: &[&str]) {
+        let deadline = Instant::now() + TIMEOUT;
+        self.await_values(at, KEY, level, values, deadline).await;
     }
 
     /// Waits until nothing is tentative, and all stores of all nodes show just these values.
     async fn assert_converges_to(&self, values: &[&str]) {
-        self.await_logs(EQUAL_WITHIN).await;
-        self.await_overlays_empty(EMPTY_WITHIN).await;
-        for at in self.node_indexes() {
-            self.await_values(at, LINEARIZABLE, values).await;
+        self.await_drained().await;
+        for at in self.all() {
+            self.await_shown(at, LINEARIZABLE, values).await;
         }
         for at in self.primaries() {
-            self.await_values(at, Level::Stale, values).await;
-            self.await_values(at, ONE, values).await;
+            self.await_shown(at, STALE, values).await;
+            self.await_shown(at, ONE, values).await;
         }
     }
 
     /// Kills all nodes, and starts them again.
     async fn restart_all(&self) {
-        self.node_indexes().for_each(|at| self.cut_power(at));
-        for at in self.node_indexes() {
+        self.all().for_each(|at| self.cut_power(at));
+        for at in self.all() {
             self.restart(at).await;
         }
     }
-
-    /// The leader, and the two other primaries.
-    async fn followers(&self) -> (usize, [usize; 2]) {
-        let leader = self.leader().await;
-        let mut others = self.primaries();
-        others.retain(|at| *at != leader);
-        (leader, [others[0], others[1]])
-    }
-
-    fn others(&self, except: &[usize]) -> Vec<usize> {
-        self.node_indexes()
-            .filter(|at| !except.contains(at))
-            .collect()
-    }
 }
 
-fn scenario<Test>(test: impl FnOnce(crate::mixed::world::SharedCluster) -> Test)
-where
-    Test: Future<Output = ()>,
-{
+fn scenario<Test: Future<Output = ()>>(test: impl FnOnce(SharedCluster) -> Test) {
     assert_no_violations(1, Settings::default(), test);
 }
 
 #[test]
 fn an_eventual_put_is_read_strongly_once_it_is_absorbed() {
     scenario(|world| async move {
-        world.must_put(4, "one", ONE, &WriteContext::empty()).await;
-        world.await_values(0, LINEARIZABLE, &["one"]).await;
+        world.add_sibling(4, "one", ONE).await;
+        world.await_shown(0, LINEARIZABLE, &["one"]).await;
         world.assert_converges_to(&["one"]).await;
     });
 }
@@ -99,12 +77,9 @@ fn an_eventual_put_is_read_strongly_once_it_is_absorbed() {
 #[test]
 fn a_strong_put_is_read_eventually_at_every_node() {
     scenario(|world| async move {
-        let write_context = WriteContext::default();
-        world
-            .must_put(0, "strong", LINEARIZABLE, &write_context)
-            .await;
-        for at in world.node_indexes() {
-            world.await_values(at, QUORUM, &["strong"]).await;
+        world.overwrite(0, "strong").await;
+        for at in world.all() {
+            world.await_shown(at, QUORUM, &["strong"]).await;
         }
         world.assert_converges_to(&["strong"]).await;
     });
@@ -113,10 +88,9 @@ fn a_strong_put_is_read_eventually_at_every_node() {
 #[test]
 fn concurrent_writes_are_siblings_in_both_stores() {
     scenario(|world| async move {
-        let (nothing, none) = (WriteContext::empty(), WriteContext::default());
         let (_, [follower, _]) = world.followers().await;
-        world.must_put(0, "strong", LINEARIZABLE, &none).await;
-        world.must_put(follower, "eventual", ALL, &nothing).await;
+        world.overwrite(0, "strong").await;
+        world.add_sibling(follower, "eventual", ALL).await;
         world.assert_converges_to(&["eventual", "strong"]).await;
     });
 }
@@ -124,13 +98,10 @@ fn concurrent_writes_are_siblings_in_both_stores() {
 #[test]
 fn an_eventual_put_replaces_the_strong_value_that_it_has_seen() {
     scenario(|world| async move {
-        let write_context = WriteContext::default();
-        world
-            .must_put(0, "strong", LINEARIZABLE, &write_context)
-            .await;
+        world.overwrite(0, "strong").await;
         let result = world.must_read(1, LINEARIZABLE).await;
         world
-            .must_put(2, "later", ONE, &WriteContext::from_read(&result))
+            .write(2, "later", ONE, &WriteContext::from_read(&result))
             .await;
         world.assert_converges_to(&["later"]).await;
     });
@@ -140,14 +111,10 @@ fn an_eventual_put_replaces_the_strong_value_that_it_has_seen() {
 fn a_strong_put_replaces_the_tentative_value_that_it_has_seen_and_no_other() {
     scenario(|world| async move {
         let (leader, [one, other]) = world.followers().await;
-        world.partition(&[one], &world.others(&[one]));
-        world.partition(&[other], &world.others(&[other]));
-        world
-            .must_put(one, "seen", ONE, &WriteContext::empty())
-            .await;
-        world
-            .must_put(other, "unseen", ONE, &WriteContext::empty())
-            .await;
+        world.isolate(one);
+        world.isolate(other);
+        world.add_sibling(one, "seen", ONE).await;
+        world.add_sibling(other, "unseen", ONE).await;
         let result = world.must_read(one, ONE).await;
         assert_eq!(result.texts(), ["seen"]);
         world.network.heal();
@@ -170,63 +137,40 @@ fn a_strong_put_replaces_the_tentative_value_that_it_has_seen_and_no_other() {
 #[test]
 fn a_strong_put_counts_what_its_client_had_not_seen() {
     scenario(|world| async move {
-        let put = async |write_context: &WriteContext| {
-            let request = v1::PutRequest {
-                keyspace: world.keyspace().to_owned(),
-                key: Bytes::from_static(KEY.as_bytes()),
-                value: Bytes::from_static(b"value"),
-                request_id: write_context.id,
-                context: write_context.context.clone(),
-                ..v1::PutRequest::default()
-            };
-            match world
-                .request(0, REQUEST_TIMEOUT, Request::Put(request))
-                .await
-                .unwrap()
-            {
-                Response::Put(put) => put.receipt.unwrap().replaced_unseen,
-                other => panic!("{other:?}"),
-            }
+        let unseen = async |write_context: &WriteContext| {
+            let request = write_context.attach(put(world.keyspace(), KEY, "value"));
+            let stored = world.request(0, REQUEST_TIMEOUT, request).await.unwrap();
+            stored.receipt.unwrap().replaced_unseen
         };
-        assert_eq!(put(&WriteContext::default()).await, 0);
+        assert_eq!(unseen(&WriteContext::default()).await, 0);
         let result = world.must_read(0, LINEARIZABLE).await;
         assert_eq!(
-            put(&WriteContext::from_read(&result)).await,
+            unseen(&WriteContext::from_read(&result)).await,
             0,
             "it was seen"
         );
         let retried = WriteContext {
-            id: Some(v1::RequestId {
-                client: 7,
-                sequence: 1,
-                first_tried: world.clock(0).now().0,
-                retry_age_us: None,
-            }),
+            id: Some(world.request_id(7, 1)),
             ..WriteContext::from_read(&result)
         };
-        assert_eq!(put(&retried).await, 1, "previous put not seen");
-        assert_eq!(put(&retried).await, 1, "same count on retry");
-        assert_eq!(put(&WriteContext::empty()).await, 1, "nothing was seen");
-        assert_eq!(put(&WriteContext::default()).await, 0, "no context");
+        assert_eq!(unseen(&retried).await, 1, "previous put not seen");
+        assert_eq!(unseen(&retried).await, 1, "same count on retry");
+        assert_eq!(unseen(&WriteContext::empty()).await, 1, "nothing was seen");
+        assert_eq!(unseen(&WriteContext::default()).await, 0, "no context");
     });
 }
 
 #[test]
 fn writes_on_both_sides_of_a_partition_are_siblings() {
     scenario(|world| async move {
-        let write_context = WriteContext::default();
-        world
-            .must_put(0, "base", LINEARIZABLE, &write_context)
-            .await;
+        world.overwrite(0, "base").await;
         let (leader, [minority, _]) = world.followers().await;
         let base = world.must_read(minority, LINEARIZABLE).await;
-        world.partition(&[minority], &world.others(&[minority]));
+        world.isolate(minority);
         world
-            .must_put(minority, "tentative", ONE, &WriteContext::from_read(&base))
+            .write(minority, "tentative", ONE, &WriteContext::from_read(&base))
             .await;
-        world
-            .must_put(leader, "strong", LINEARIZABLE, &WriteContext::default())
-            .await;
+        world.overwrite(leader, "strong").await;
         world.network.heal();
         world.assert_converges_to(&["strong", "tentative"]).await;
     });
@@ -235,16 +179,14 @@ fn writes_on_both_sides_of_a_partition_are_siblings() {
 #[test]
 fn a_minority_that_deletes_what_the_majority_replaces_leaves_the_new_value() {
     scenario(|world| async move {
-        world
-            .must_put(0, "base", LINEARIZABLE, &WriteContext::default())
-            .await;
+        world.overwrite(0, "base").await;
         let (leader, [minority, _]) = world.followers().await;
         let base = world.must_read(minority, LINEARIZABLE).await;
-        world.partition(&[minority], &world.others(&[minority]));
+        world.isolate(minority);
         let write_context = WriteContext::from_read(&base);
         let deleted = world.delete(minority, KEY, (ONE, REQUEST_TIMEOUT), 0, &write_context);
         deleted.await.unwrap();
-        world.await_values(minority, ONE, &[]).await;
+        world.await_shown(minority, ONE, &[]).await;
         let set = (base.revision, "set");
         let none = WriteContext::default();
         let set = world.compare_and_set(leader, KEY, set, REQUEST_TIMEOUT, &none);
@@ -258,18 +200,14 @@ fn a_minority_that_deletes_what_the_majority_replaces_leaves_the_new_value() {
 fn a_delete_in_either_store_empties_both() {
     scenario(|world| async move {
         for level in [ONE, LINEARIZABLE] {
-            world
-                .must_put(0, "eventual", ONE, &WriteContext::empty())
-                .await;
+            world.add_sibling(0, "eventual", ONE).await;
             world.assert_converges_to(&["eventual"]).await;
             let result = world.must_read(1, LINEARIZABLE).await;
             let write_context = WriteContext::from_read(&result);
             let deleted = world.delete(2, KEY, (level, REQUEST_TIMEOUT), 0, &write_context);
             deleted.await.unwrap();
             world.assert_converges_to(&[]).await;
-            world
-                .must_put(0, "strong", LINEARIZABLE, &WriteContext::default())
-                .await;
+            world.overwrite(0, "strong").await;
             let result = world.must_read(1, QUORUM).await;
             let write_context = WriteContext::from_read(&result);
             let deleted = world.delete(3, KEY, (level, REQUEST_TIMEOUT), 0, &write_context);
@@ -287,12 +225,8 @@ fn what_was_acknowledged_before_all_restart_is_absorbed_afterwards() {
         for at in [leader, one, other] {
             world.isolate(at);
         }
-        world
-            .must_put(one, "one", ONE, &WriteContext::empty())
-            .await;
-        world
-            .must_put(other, "other", ONE, &WriteContext::empty())
-            .await;
+        world.add_sibling(one, "one", ONE).await;
+        world.add_sibling(other, "other", ONE).await;
         world.network.heal();
         world.restart_all().await;
         world.assert_converges_to(&["one", "other"]).await;
@@ -305,15 +239,13 @@ fn a_leader_that_is_killed_while_it_absorbs_loses_nothing() {
         assert_no_violations(pause, Settings::default(), |world| async move {
             let leader = world.leader().await;
             for value in ["a", "b", "c"] {
-                world
-                    .must_put(leader, value, QUORUM, &WriteContext::empty())
-                    .await;
+                world.add_sibling(leader, value, QUORUM).await;
             }
             tokio::time::sleep(Duration::from_millis(pause * 10)).await;
             world.cut_power(leader);
             let primaries = world.primaries();
             let up = *primaries.iter().find(|at| **at != leader).unwrap();
-            world.await_values(up, LINEARIZABLE, &["a", "b", "c"]).await;
+            world.await_shown(up, LINEARIZABLE, &["a", "b", "c"]).await;
             world.restart(leader).await;
             world.assert_converges_to(&["a", "b", "c"]).await;
         });
@@ -327,16 +259,13 @@ fn overlays_drain_while_one_primary_is_down() {
         world.kill(lagging);
         let at = *world.primaries().iter().find(|at| **at != lagging).unwrap();
         for value in ["a", "b"] {
-            world.must_put(at, value, ONE, &WriteContext::empty()).await;
+            world.add_sibling(at, value, ONE).await;
         }
-        let deadline = tokio::time::Instant::now() + EMPTY_WITHIN;
-        let empty = || {
-            let rows = world.overlay_rows();
-            rows.is_some_and(|rows| rows.iter().all(|(_, rows)| *rows == 0))
-        };
-        world.await_values(at, LINEARIZABLE, &["a", "b"]).await;
+        let deadline = Instant::now() + EMPTY_WITHIN;
+        let empty = || world.overlays_are_empty();
+        world.await_shown(at, LINEARIZABLE, &["a", "b"]).await;
         world.eventually("rows are gone", empty).await;
-        assert!(tokio::time::Instant::now() < deadline);
+        assert!(Instant::now() < deadline);
         world.restart(lagging).await;
         world.assert_converges_to(&["a", "b"]).await;
     });
@@ -346,15 +275,13 @@ fn overlays_drain_while_one_primary_is_down() {
 fn a_follower_that_gets_a_snapshot_shows_what_was_absorbed() {
     scenario(|world| async move {
         let (leader, [lagging, _]) = world.followers().await;
-        world
-            .must_put(lagging, "kept", ONE, &WriteContext::empty())
-            .await;
+        world.add_sibling(lagging, "kept", ONE).await;
         world.assert_converges_to(&["kept"]).await;
         let kept = world.must_read(lagging, ONE).await;
         world.isolate(lagging);
         // The isolated node accepts a write too.
         world
-            .must_put(lagging, "tentative", ONE, &WriteContext::from_read(&kept))
+            .write(lagging, "tentative", ONE, &WriteContext::from_read(&kept))
             .await;
         let last = world.group(lagging).unwrap().applied().index;
         for count in 0..120 {
@@ -382,16 +309,11 @@ fn a_follower_that_gets_a_snapshot_shows_what_was_absorbed() {
 /// it knows the range's placement.
 #[test]
 fn a_range_unknown_at_startup_is_still_absorbed() {
-    let settings = Settings {
-        conflict: Some("siblings"),
-        ..Settings::default()
-    };
+    let settings = Settings::with_conflict("siblings");
     assert_no_violations(1, settings, |world| async move {
         let (_, [one, _]) = world.followers().await;
         world.isolate(one);
-        world
-            .must_put(one, "value", ONE, &WriteContext::empty())
-            .await;
+        world.add_sibling(one, "value", ONE).await;
         world.cut_power(one);
         let copy = std::path::PathBuf::from(format!("/node{}/catalog.copy", one + 1));
         let disk = world.disk(one);

@@ -4,29 +4,29 @@
 //!
 //! `QUORATE_OPERATIONS` sets the minimum number of responses; `cargo test --release` can handle a million.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_seeds::number_from;
+use quorate_seeds::{number_from, seeds};
 use quorate_types::causal::Dot;
 
-use crate::mixed::requests::{Level, Outcome, ReadResult, dot_from_response};
-use crate::mixed::run::run;
+use crate::mixed::requests::{Level, Outcome, QUORUM, ReadResult, STALE, dot_from_response};
+use crate::mixed::run::{SEEDS_DEFAULT, assert_bug_detected, assert_no_violations, this_test};
 use crate::mixed::storm::{Storm, faults};
 use crate::mixed::world::{Settings, SharedCluster};
+use crate::requests::{LINEARIZABLE, Leveled, NEW_SESSION, ONE, delete, get, put};
+use crate::tasks::{Stop, Workers};
 
 const CLIENTS: u64 = 8;
 const KEYS_SHARED: u64 = 4;
 const KEYS_OWN: u64 = 2;
-const NEW_SESSION: &[u8] = &[0];
 /// Number of preceding steps printed with a violation.
 const LOG_LINES_SHOWN: usize = 12;
-const SEEDS: u64 = 6;
 /// Number of seeds within which a run without tokens must show a violation.
 const CONTROL_SEEDS: u64 = 30;
 
@@ -69,49 +69,25 @@ enum Write {
     Delete,
 }
 
-fn rungs(levels: &[(v1::Level, v1::Copies, u32)]) -> Vec<v1::Rung> {
-    let rung = |(level, copies, budget_ms): &(v1::Level, v1::Copies, u32)| v1::Rung {
-        level: *level as i32,
-        copies: *copies as i32,
-        budget_ms: *budget_ms,
-        // Maximum staleness of a bounded read.
-        staleness_max_ms: 3_000 * u32::from(*level == v1::Level::Bounded),
-        ..v1::Rung::default()
-    };
-    levels.iter().map(rung).collect()
-}
-
 impl Session {
-    fn consistency(&self, rungs: Vec<v1::Rung>) -> Option<v1::Consistency> {
-        Some(v1::Consistency {
-            rungs,
-            session_token: self.token.clone(),
-            ..v1::Consistency::default()
-        })
-    }
-
-    fn read_rungs(&self) -> Vec<v1::Rung> {
-        use v1::Level::{Bounded, Eventual, Linearizable, Session, Stale};
-        let none = v1::Copies::Unspecified;
+    fn read_level(&self) -> Level {
         match self.world.random_below(8) {
-            0 => rungs(&[(Linearizable, none, 0)]),
-            1 => rungs(&[(Stale, none, 0)]),
-            2 => rungs(&[(Bounded, none, 0)]),
-            3 if !self.token.is_empty() => rungs(&[(Session, none, 0)]),
-            4 => rungs(&[(Eventual, v1::Copies::Quorum, 0)]),
-            5 => rungs(&[(Linearizable, none, 50), (Eventual, v1::Copies::One, 0)]),
-            _ => rungs(&[(Eventual, v1::Copies::One, 0)]),
+            0 => LINEARIZABLE,
+            1 => STALE,
+            2 => "bounded:3000",
+            3 if !self.token.is_empty() => "session",
+            4 => QUORUM,
+            5 => "linearizable@50 > eventual:one",
+            _ => ONE,
         }
     }
 
-    fn write_rungs(&self) -> Vec<v1::Rung> {
-        use v1::Level::{Eventual, Linearizable};
-        let none = v1::Copies::Unspecified;
+    fn write_level(&self) -> Level {
         match self.world.random_below(6) {
-            0 | 1 => rungs(&[(Linearizable, none, 0)]),
-            2 => rungs(&[(Linearizable, none, 100), (Eventual, v1::Copies::One, 0)]),
-            3 => rungs(&[(Eventual, v1::Copies::Quorum, 0)]),
-            _ => rungs(&[(Eventual, v1::Copies::One, 0)]),
+            0 | 1 => LINEARIZABLE,
+            2 => "linearizable@100 > eventual:one",
+            3 => QUORUM,
+            _ => ONE,
         }
     }
 
@@ -129,8 +105,8 @@ impl Session {
         }
     }
 
-    async fn run(mut self, stop: Arc<AtomicBool>, pause_max_millis: u64) {
-        while !stop.load(Ordering::Relaxed) {
+    async fn run(mut self, stop: Stop, pause_max_millis: u64) {
+        while !stop.is_set() {
             let pause = self.world.random_below(pause_max_millis);
             tokio::time::sleep(Duration::from_millis(pause)).await;
             let key = self.key();
@@ -163,22 +139,11 @@ impl Session {
     async fn write(&mut self, key: &str, write: Write) {
         self.sequence += 1;
         let at = self.world.random_node();
-        let (keyspace, name) = (self.world.keyspace().to_owned(), key.as_bytes().to_vec());
-        let consistency = self.consistency(self.write_rungs());
+        let (keyspace, level, token) = (self.world.keyspace(), self.write_level(), &self.token);
+        let value = format!("{}-{}", self.number, self.sequence);
         let request = match write {
-            Write::Put => Request::Put(v1::PutRequest {
-                keyspace,
-                key: name.into(),
-                value: format!("{}-{}", self.number, self.sequence).into(),
-                consistency,
-                ..v1::PutRequest::default()
-            }),
-            Write::Delete => Request::Delete(v1::DeleteRequest {
-                keyspace,
-                key: name.into(),
-                consistency,
-                ..v1::DeleteRequest::default()
-            }),
+            Write::Put => Request::Put(put(keyspace, key, &value).at(level).in_session(token)),
+            Write::Delete => Request::Delete(delete(keyspace, key).at(level).in_session(token)),
         };
         let outcome = self.world.request(at, self.timeout(), request).await;
         let (dot, receipt) = match outcome {
@@ -218,16 +183,11 @@ impl Session {
 
     async fn read(&mut self, key: &str) {
         let at = self.world.random_node();
-        let request = Request::Get(v1::GetRequest {
-            keyspace: self.world.keyspace().to_owned(),
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            consistency: self.consistency(self.read_rungs()),
-            at_revision: 0,
-        });
+        let request = get(self.world.keyspace(), key).at(self.read_level());
+        let request = request.in_session(&self.token);
         let outcome = self.world.request(at, self.timeout(), request).await;
         let got = match outcome {
-            Outcome::Done(Response::Get(got)) => got,
-            Outcome::Done(other) => panic!("{other:?}"),
+            Outcome::Done(got) => got,
             Outcome::Refused(_) => return self.shared.lock().refused += 1,
             Outcome::Unknown(_) => return,
         };
@@ -238,7 +198,7 @@ impl Session {
             .receipt
             .as_ref()
             .is_some_and(|receipt| !receipt.context.is_empty());
-        let shown = ReadResult::from_response(got, Level::Linearizable);
+        let shown = ReadResult::from_response(got, LINEARIZABLE);
         // The context covers a prefix of the log, including replaced values that the read omits.
         let context = has_context.then(|| self.world.decode_context(key, &shown.context));
         let label = format!("session {} at {at}, level {level}, {key}", self.number);
@@ -292,17 +252,11 @@ impl Session {
     }
 }
 
-async fn storm_of_sessions(
-    world: SharedCluster,
-    shared: Arc<Mutex<SharedState>>,
-    tokens: bool,
-    parameters: Storm,
-) {
-    let stop = Arc::new(AtomicBool::new(false));
-    let token = Bytes::from_static(if tokens { NEW_SESSION } else { &[] });
-    let sessions = (1..=CLIENTS).map(|number| {
+async fn storm_of_sessions(world: SharedCluster, shared: Arc<Mutex<SharedState>>, tokens: bool) {
+    let token = if tokens { NEW_SESSION } else { Bytes::new() };
+    let sessions = Workers::spawn(&world, 1..=CLIENTS, |world, number, stop| {
         let session = Session {
-            world: world.clone(),
+            world,
             shared: shared.clone(),
             number,
             token: token.clone(),
@@ -310,16 +264,12 @@ async fn storm_of_sessions(
             generation: 0,
             sequence: 0,
         };
-        tokio::spawn(session.run(stop.clone(), parameters.pause_max_millis))
+        session.run(stop, STORM.pause_max_millis)
     });
-    let sessions: Vec<_> = sessions.collect();
-    faults(&world, parameters).await;
+    faults(&world, STORM).await;
     world.heal_all().await;
     tokio::time::sleep(Duration::from_secs(1)).await;
-    stop.store(true, Ordering::Relaxed);
-    for session in sessions {
-        session.await.unwrap();
-    }
+    sessions.finish().await;
 }
 
 const STORM: Storm = Storm {
@@ -330,40 +280,34 @@ const STORM: Storm = Storm {
 
 #[test]
 fn sessions_hold_across_gateways_levels_and_stores() {
-    let name = "sessions_hold_across_gateways_levels_and_stores";
-    let first = number_from("QUORATE_SEED").unwrap_or(0);
-    let seeds = number_from("QUORATE_SEEDS").unwrap_or(SEEDS);
+    let seeds = seeds(SEEDS_DEFAULT);
     let wanted = number_from("QUORATE_OPERATIONS").unwrap_or(0);
-    let (mut failed, mut operations, mut refused) = (Vec::new(), 0, 0);
-    let mut token_bytes: Vec<usize> = Vec::new();
-    let mut seed = first;
-    while seed < first + seeds || operations < wanted {
+    let total = RefCell::new(SharedState::default());
+    let is_needed = |seed: &u64| *seed < seeds.end || total.borrow().operations < wanted;
+    let needed = (seeds.start..).take_while(is_needed);
+    let runs = quorate_seeds::run_seeds(needed, &this_test(), |seed| {
         let shared = Arc::<Mutex<SharedState>>::default();
-        let shown = run(seed, Settings::default(), |world| {
-            storm_of_sessions(world, shared.clone(), true, STORM)
-        });
-        if !shown.violations.is_empty() {
-            println!("seed {seed} failed: {:#?}", shown.violations);
-            failed.push(seed);
-        }
-        let mut shared = shared.lock();
-        operations += shared.operations;
-        refused += shared.refused;
-        token_bytes.append(&mut shared.token_bytes);
-        seed += 1;
-    }
+        let test = |world| storm_of_sessions(world, shared.clone(), true);
+        assert_no_violations(seed, Settings::default(), test);
+        let (mut total, mut shared) = (total.borrow_mut(), shared.lock());
+        total.operations += shared.operations;
+        total.refused += shared.refused;
+        total.token_bytes.append(&mut shared.token_bytes);
+        1
+    });
+    let total = total.into_inner();
+    let (operations, refused, mut token_bytes) =
+        (total.operations, total.refused, total.token_bytes);
     token_bytes.sort_unstable();
     let at = |part: usize| token_bytes[token_bytes.len() * part / 1_000];
     println!(
-        "{} seeds, {operations} operations, {refused} refused, tokens of {} bytes (p50), {} (p99), \
+        "{runs} seeds, {operations} operations, {refused} refused, tokens of {} bytes (p50), {} (p99), \
          {} (longest)",
-        seed - first,
         at(500),
         at(990),
         token_bytes[token_bytes.len() - 1]
     );
-    assert!(failed.is_empty(), "{name} fails with seeds {failed:?}");
-    assert!(operations >= (seed - first) * 100, "too few operations");
+    assert!(operations >= runs * 100, "too few operations");
     // Stopped nodes count as rejections too.
     assert!(refused < operations * 2, "too many rejections");
     assert!(at(990) <= 1_280, "tokens are too long: {}", at(990));
@@ -371,18 +315,7 @@ fn sessions_hold_across_gateways_levels_and_stores() {
 
 #[test]
 fn the_same_run_without_tokens_violates_session_guarantees() {
-    for seed in 0..CONTROL_SEEDS {
-        let shared = Arc::<Mutex<SharedState>>::default();
-        let shown = run(seed, Settings::default(), |world| {
-            storm_of_sessions(world, shared, false, STORM)
-        });
-        if let Some(found) = shown.violations.first() {
-            println!(
-                "found with seed {seed}: {} violations, the first: {found}",
-                shown.violations.len()
-            );
-            return;
-        }
-    }
-    panic!("no violation in {CONTROL_SEEDS} seeds without tokens");
+    // Only `check_read` reports violations that list the preceding steps.
+    let test = |world| storm_of_sessions(world, Arc::default(), false);
+    assert_bug_detected(CONTROL_SEEDS, &Settings::default(), &["] after ["], test);
 }

@@ -3,8 +3,10 @@
 
 use std::time::Duration;
 
+use quorate_simulate::node_id;
+
 use crate::mixed::checks::check_keys;
-use crate::mixed::clients::{Clients, key};
+use crate::mixed::clients::{key, start_clients};
 use crate::mixed::run::run_seeds;
 use crate::mixed::world::{LOSSY_LINKS, NODES, Settings, SharedCluster};
 
@@ -64,18 +66,13 @@ const OFFSET_MAX_MILLIS: u64 = 400;
 
 fn partition(world: &SharedCluster) {
     let side = 1 + world.random_below(30);
-    let (left, right): (Vec<usize>, Vec<usize>) =
-        world.node_indexes().partition(|at| side & (1 << at) != 0);
+    let (left, right): (Vec<usize>, Vec<usize>) = world.all().partition(|at| side & (1 << at) != 0);
     if world.percent(70) {
         return world.partition(&left, &right);
     }
     for one in &left {
         for other in &right {
-            let (from, to) = (
-                crate::mixed::world::node_id(*one),
-                crate::mixed::world::node_id(*other),
-            );
-            world.network.block(from, to);
+            world.network.block(node_id(*one), node_id(*other));
         }
     }
 }
@@ -93,11 +90,7 @@ fn leave_one_link(world: &SharedCluster) {
     let mut primaries = world.primaries();
     let one = primaries.remove(world.random_below(3) as usize);
     let other = primaries[world.random_below(2) as usize];
-    let others: Vec<usize> = world
-        .node_indexes()
-        .filter(|at| ![one, other].contains(at))
-        .collect();
-    world.partition(&[one], &others);
+    world.partition(&[one], &world.others(&[one, other]));
 }
 
 async fn inject_fault(world: &SharedCluster, storm: Storm, stopped: Option<usize>) {
@@ -113,7 +106,7 @@ async fn inject_fault(world: &SharedCluster, storm: Storm, stopped: Option<usize
         58..70 => world.kill(at),
         70..82 => world.cut_power(at),
         82..88 => {
-            world.node_indexes().for_each(|at| world.cut_power(at));
+            world.all().for_each(|at| world.cut_power(at));
         }
         88..92 => {
             let millis =
@@ -136,7 +129,7 @@ async fn inject_fault(world: &SharedCluster, storm: Storm, stopped: Option<usize
         world.cut_power(at);
     }
     world.reap_failed();
-    for at in world.node_indexes() {
+    for at in world.all() {
         if Some(at) != stopped && world.percent(70) {
             world.restart(at).await;
         }
@@ -159,48 +152,38 @@ pub async fn faults(world: &SharedCluster, storm: Storm) {
 }
 
 pub async fn storm(world: SharedCluster, storm: Storm) {
-    let clients = Clients::start(&world, storm.clients, storm.keys, storm.pause_max_millis);
+    let clients = start_clients(&world, storm);
     faults(&world, storm).await;
-    clients.stop().await;
+    clients.finish().await;
     world.heal_all().await;
     let keys: Vec<String> = (0..storm.keys).map(key).collect();
     check_keys(&world, &keys).await;
 }
 
-fn run_storms(name: &str, seeds: u64, settings: &Settings, parameters: Storm) {
-    run_seeds(name, seeds, settings, |world| storm(world, parameters));
-}
-
 #[test]
 fn both_stores_keep_their_guarantees() {
-    let name = "both_stores_keep_their_guarantees";
-    run_storms(name, 25, &Settings::default(), Storm::ALL);
+    run_seeds(&Settings::default(), |world| storm(world, Storm::ALL));
 }
 
 #[test]
 fn both_stores_agree_after_long_partitions() {
-    let name = "both_stores_agree_after_long_partitions";
-    run_storms(name, 6, &Settings::default(), Storm::LONG);
+    run_seeds(&Settings::default(), |world| storm(world, Storm::LONG));
 }
 
 #[test]
 fn repair_does_not_run_ahead_of_the_log() {
-    let name = "repair_does_not_run_ahead_of_the_log";
-    run_storms(name, 6, &Settings::default(), Storm::SINGLE_LINK);
+    run_seeds(&Settings::default(), |world| {
+        storm(world, Storm::SINGLE_LINK)
+    });
 }
 
 #[test]
 fn absorption_is_correct_under_heavy_writes() {
-    let name = "absorption_is_correct_under_heavy_writes";
-    run_storms(name, 6, &Settings::default(), Storm::BUSY);
+    run_seeds(&Settings::default(), |world| storm(world, Storm::BUSY));
 }
 
 #[test]
 fn the_last_write_wins_in_both_stores() {
-    let settings = Settings {
-        conflict: Some("last_write_wins"),
-        ..Settings::default()
-    };
-    let name = "the_last_write_wins_in_both_stores";
-    run_storms(name, 6, &settings, Storm::ALL);
+    let settings = Settings::with_conflict("last_write_wins");
+    run_seeds(&settings, |world| storm(world, Storm::ALL));
 }

@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_proto::v1::{self, change::Change, typed_value::Value};
+use quorate_proto::v1::typed_value::Value;
+use quorate_types::causal::Update;
 
 use crate::mixed::checks::await_converged;
-use crate::mixed::clients::request_id;
-use crate::mixed::requests::{Level, ONE, Outcome, QUORUM, ReadResult, WriteContext};
+use crate::mixed::requests::{Level, Outcome, QUORUM, ReadResult, WriteContext};
 use crate::mixed::run::run_seeds;
 use crate::mixed::storm::{Storm, faults};
 use crate::mixed::world::{Settings, SharedCluster};
+use crate::requests::{LINEARIZABLE, Leveled, ONE, Retryable, update};
+use crate::tasks::Workers;
 
 const KEY: &str = "key-0";
 const CLIENTS: u64 = 4;
@@ -42,43 +44,34 @@ fn any_level(world: &SharedCluster) -> Level {
     match world.random_below(100) {
         0..40 => ONE,
         40..65 => QUORUM,
-        _ => Level::Linearizable,
+        _ => LINEARIZABLE,
     }
 }
 
 async fn change(
     world: &SharedCluster,
     (client, sequence): (u64, u64),
-    (change, level): (Change, Level),
+    (change, level): (Update, Level),
     write_context: WriteContext,
 ) -> Outcome<()> {
     let within = Duration::from_millis(100 + world.random_below(1_000));
-    let write_context = WriteContext {
-        id: Some(request_id(world, client, sequence)),
-        ..write_context
-    };
-    world
-        .change(
-            world.random_node(),
-            KEY,
-            change,
-            (level, within),
-            &write_context,
-        )
-        .await
+    let request = write_context.attach(update(world.keyspace(), KEY, change).at(level));
+    let request = request.with_id(world.request_id(client, sequence));
+    let outcome = world.request(world.random_node(), within, request).await;
+    outcome.map(drop)
 }
 
 async fn increment(world: &SharedCluster, model: &SharedModel, client: u64, sequence: u64) {
     let amount = 1 + world.random_below(9) as i64;
     let level = any_level(world);
     model.lock().attempted += amount;
-    let by = (Change::Increment(amount), level);
+    let by = (Update::Increment(amount), level);
     let outcome = change(world, (client, sequence), by, WriteContext::default()).await;
     let mut model = model.lock();
     match outcome {
         Outcome::Done(()) => {
             model.sum += amount;
-            if level == Level::Linearizable {
+            if level == LINEARIZABLE {
                 model.committed += amount;
             }
         }
@@ -87,21 +80,15 @@ async fn increment(world: &SharedCluster, model: &SharedModel, client: u64, sequ
     }
 }
 
-fn elements(one: &Bytes) -> v1::change::Elements {
-    v1::change::Elements {
-        elements: vec![one.clone()],
-    }
-}
-
 async fn add(world: &SharedCluster, model: &SharedModel, client: u64, sequence: u64) {
     let one = Bytes::from(format!("{client}-{sequence}"));
     let level = any_level(world);
-    let adding = (Change::Add(elements(&one)), level);
+    let adding = (Update::Add(vec![one.clone()]), level);
     let outcome = change(world, (client, sequence), adding, WriteContext::default()).await;
     let mut model = model.lock();
     let _is_new = match outcome {
         Outcome::Done(()) => {
-            if level == Level::Linearizable {
+            if level == LINEARIZABLE {
                 model.committed_added.insert(one.clone());
             }
             model.added.insert(one)
@@ -120,7 +107,7 @@ async fn remove(world: &SharedCluster, model: &SharedModel, client: u64, sequenc
         return;
     }
     let one = &all[world.random_below(all.len() as u64) as usize];
-    let removing = (Change::Remove(elements(one)), any_level(world));
+    let removing = (Update::Remove(vec![one.clone()]), any_level(world));
     model.lock().removed.insert(one.clone());
     let _any = change(
         world,
@@ -137,9 +124,7 @@ async fn check_strong_read(world: &SharedCluster, model: &SharedModel) {
         let model = model.lock();
         (model.committed, model.committed_added.clone())
     };
-    let result = world
-        .read(world.random_node(), KEY, Level::Linearizable)
-        .await;
+    let result = world.read(world.random_node(), KEY, LINEARIZABLE).await;
     let Some(result) = result.done() else { return };
     let (sum, set) = (sum_of(&result), set_of(&result));
     let model = model.lock();
@@ -191,12 +176,11 @@ fn check_final_value(model: &Model, result: &ReadResult, is_counter: bool) -> Op
 
 async fn storm(world: SharedCluster, is_counter: bool) {
     let model = SharedModel::default();
-    let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
-    let clients = (1..=CLIENTS).map(|client| {
-        let (world, model, stop) = (world.clone(), model.clone(), stop.clone());
-        tokio::spawn(async move {
+    let clients = Workers::spawn(&world, 1..=CLIENTS, |world, client, stop| {
+        let model = model.clone();
+        async move {
             let mut sequence = 0;
-            while !stop.load(std::sync::atomic::Ordering::Relaxed) {
+            while !stop.is_set() {
                 sequence += 1;
                 tokio::time::sleep(Duration::from_millis(
                     world.random_below(PAUSE_MAX_MILLISECONDS),
@@ -209,25 +193,21 @@ async fn storm(world: SharedCluster, is_counter: bool) {
                     (false, _) => remove(&world, &model, client, sequence).await,
                 }
             }
-        })
+        }
     });
-    let clients: Vec<_> = clients.collect();
     faults(&world, Storm::ALL).await;
-    stop.store(true, std::sync::atomic::Ordering::Relaxed);
-    for client in clients {
-        client.await.unwrap();
-    }
+    clients.finish().await;
     world.heal_all().await;
     await_converged(&world).await;
     let mut seen: BTreeMap<String, usize> = BTreeMap::new();
-    let everywhere = world.node_indexes().map(|at| (at, Level::Linearizable));
+    let everywhere = world.all().map(|at| (at, LINEARIZABLE));
     let eventual = world.primaries().into_iter().map(|at| (at, ONE));
     for (at, level) in everywhere.chain(eventual) {
         let result = world.read(at, KEY, level).await.unwrap();
         seen.insert(format!("{:?}", result.typed), at);
         let model = model.lock();
         if let Some(problem) = check_final_value(&model, &result, is_counter) {
-            world.report_violation(format!("{level:?} at {at}: {problem} of {model:?}"));
+            world.report_violation(format!("{level} at {at}: {problem} of {model:?}"));
         }
     }
     if seen.len() > 1 {
@@ -235,22 +215,17 @@ async fn storm(world: SharedCluster, is_counter: bool) {
     }
 }
 
-fn must_be_exact(name: &str, conflict: &'static str) {
-    let settings = Settings {
-        conflict: Some(conflict),
-        ..Settings::default()
-    };
-    run_seeds(name, 8, &settings, |world| {
-        storm(world, conflict == "counter")
-    });
+fn must_be_exact(conflict: &'static str) {
+    let settings = Settings::with_conflict(conflict);
+    run_seeds(&settings, |world| storm(world, conflict == "counter"));
 }
 
 #[test]
 fn counters_are_exact_in_both_stores() {
-    must_be_exact("counters_are_exact_in_both_stores", "counter");
+    must_be_exact("counter");
 }
 
 #[test]
 fn sets_are_exact_in_both_stores() {
-    must_be_exact("sets_are_exact_in_both_stores", "set");
+    must_be_exact("set");
 }

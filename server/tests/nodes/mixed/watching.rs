@@ -3,26 +3,29 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
 use quorate_gateway::WatchService;
+use quorate_proto::v1;
 use quorate_proto::v1::watch_event::Kind;
 use quorate_proto::v1::watch_server::Watch;
-use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_simulate::EPOCH;
 use quorate_types::causal::Actor;
 use quorate_types::planted::Bug;
 use tokio::time::Instant;
 
 use crate::mixed::checks::await_converged;
-use crate::mixed::clients::{Clients, key};
-use crate::mixed::requests::{Level, Outcome, WriteContext};
+use crate::mixed::clients::{key, start_clients};
+use crate::mixed::requests::{Outcome, WriteContext};
 use crate::mixed::run::{assert_bug_detected, run_seeds};
 use crate::mixed::storm::{Storm, faults};
 use crate::mixed::tentative_checker::{Counts, TentativeChecker};
-use crate::mixed::world::{EPOCH, Settings, SharedCluster, TIMEOUT, TestCluster};
+use crate::mixed::world::{Settings, SharedCluster, TIMEOUT, TestCluster};
+use crate::requests::{LINEARIZABLE, history};
+use crate::tasks::{Stop, Workers};
 
 const WATCHERS: u64 = 5;
 /// A watcher switches to another node if its stream is silent for this long.
@@ -67,8 +70,8 @@ impl Watcher {
         }
     }
 
-    async fn run(mut self, stop: Arc<AtomicBool>) -> Watcher {
-        while !stop.load(Ordering::Relaxed) {
+    async fn run(mut self, stop: Stop) -> Watcher {
+        while !stop.is_set() {
             self.watch_once(&stop).await;
             let pause = self.world.random_below(100);
             tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -77,7 +80,7 @@ impl Watcher {
     }
 
     /// Watches at a random node until the stream ends, or for a random number of messages.
-    async fn watch_once(&mut self, stop: &AtomicBool) {
+    async fn watch_once(&mut self, stop: &Stop) {
         let Some(mut process) = self.world.process(self.world.random_node()) else {
             return;
         };
@@ -97,7 +100,7 @@ impl Watcher {
         } else {
             u64::MAX
         };
-        while left > 0 && !stop.load(Ordering::Relaxed) {
+        while left > 0 && !stop.is_set() {
             left -= 1;
             let message = tokio::select! {
                 biased;
@@ -196,13 +199,9 @@ impl TestCluster {
     async fn committed(&self, keys: &[String]) -> BTreeSet<Event> {
         let mut committed = BTreeSet::new();
         for key in keys {
-            let request = v1::HistoryRequest {
-                keyspace: self.keyspace().to_owned(),
-                key: Bytes::copy_from_slice(key.as_bytes()),
-                ..v1::HistoryRequest::default()
-            };
-            let outcome = self.request(self.random_node(), SILENCE_MAX, Request::History(request));
-            let Outcome::Done(Response::History(history)) = outcome.await else {
+            let request = history(self.keyspace(), key);
+            let outcome = self.request(self.random_node(), SILENCE_MAX, request);
+            let Outcome::Done(history) = outcome.await else {
                 panic!("seed {}: no history after healing", self.seed);
             };
             assert!(history.floor < EPOCH.0, "history is longer than a storm");
@@ -234,7 +233,6 @@ impl TestCluster {
 
 /// With `counts`, the watches are tentative.
 async fn watched_storm(world: SharedCluster, storm: Storm, counts: Option<Counts>) {
-    let stop = Arc::new(AtomicBool::new(false));
     let watchers = (0..WATCHERS).map(|at| Watcher::new(&world, at, counts.as_ref()));
     let watchers: Vec<Watcher> = watchers.collect();
     let tentative_checker = watchers
@@ -244,49 +242,34 @@ async fn watched_storm(world: SharedCluster, storm: Storm, counts: Option<Counts
         .map(|tentative_checker| tentative_checker.pending.clone())
         .collect();
     let complete: Vec<_> = watchers.iter().map(|it| it.complete.clone()).collect();
-    let watching: Vec<_> = watchers
-        .into_iter()
-        .map(|watcher| tokio::spawn(watcher.run(stop.clone())))
-        .collect();
-    let clients = Clients::start(&world, storm.clients, storm.keys, storm.pause_max_millis);
+    let watching = Workers::spawn(&world, watchers, |_, watcher, stop| watcher.run(stop));
+    let clients = start_clients(&world, storm);
     faults(&world, storm).await;
-    clients.stop().await;
+    clients.finish().await;
     world.heal_all().await;
     await_converged(&world).await;
     // A final write: once a watcher reaches it, it must have all earlier ones.
     let (leader, write_context) = (world.leader().await, WriteContext::default());
-    let last = world.put(leader, "last", "", Level::Linearizable, &write_context);
+    let last = world.put(leader, "last", "", LINEARIZABLE, &write_context);
     let until = last.await.unwrap().revision;
     let deadline = Instant::now() + TIMEOUT;
     for (number, complete) in complete.iter().enumerate() {
-        while complete.load(Ordering::Relaxed) < until {
-            if Instant::now() > deadline {
-                let complete = complete.load(Ordering::Relaxed);
-                world
-                    .report_violation(format!("watcher {number} stuck at {complete}, not {until}"));
-                break;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let problem = async || {
+            let complete = complete.load(Ordering::Relaxed);
+            (complete < until).then(|| format!("watcher {number} stuck at {complete}, not {until}"))
+        };
+        world.check_by(deadline, 50, problem).await;
     }
-    let left = || {
-        open.iter()
-            .map(|it| it.load(Ordering::Relaxed))
-            .sum::<u64>()
+    let problem = async || {
+        let left: u64 = open.iter().map(|it| it.load(Ordering::Relaxed)).sum();
+        (left > 0).then(|| format!("{left} tentative writes are never committed"))
     };
-    while left() > 0 {
-        if Instant::now() > deadline {
-            world.report_violation(format!("{} tentative writes are never committed", left()));
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    stop.store(true, Ordering::Relaxed);
+    world.check_by(deadline, 50, problem).await;
+    watching.stop.set();
     let keys: Vec<String> = (0..storm.keys).map(key).collect();
     let committed = world.committed(&keys).await;
     let visible_dots = world.visible_dots(&keys).await;
-    for watching in watching {
-        let watcher = watching.await.unwrap();
+    for watcher in watching.finish().await {
         watcher.check_events(&committed, until);
         watcher.check_dots(&visible_dots);
     }
@@ -294,16 +277,14 @@ async fn watched_storm(world: SharedCluster, storm: Storm, counts: Option<Counts
 
 #[test]
 fn each_version_comes_once_and_in_order() {
-    let name = "each_version_comes_once_and_in_order";
-    run_seeds(name, 12, &Settings::default(), |world| {
+    run_seeds(&Settings::default(), |world| {
         watched_storm(world, Storm::ALL, None)
     });
 }
 
 #[test]
 fn each_version_comes_once_while_many_are_written() {
-    let name = "each_version_comes_once_while_many_are_written";
-    run_seeds(name, 5, &Settings::default(), |world| {
+    run_seeds(&Settings::default(), |world| {
         watched_storm(world, Storm::BUSY, None)
     });
 }
@@ -311,10 +292,9 @@ fn each_version_comes_once_while_many_are_written() {
 /// A write of the eventual store is told once as tentative and once as committed.
 #[test]
 fn each_write_is_reported_once_as_tentative_and_then_resolved() {
-    let name = "each_write_is_reported_once_as_tentative_and_then_resolved";
     let counts = Counts::default();
-    for (seeds, storm) in [(8, Storm::ALL), (3, Storm::BUSY)] {
-        run_seeds(name, seeds, &Settings::default(), |world| {
+    for storm in [Storm::ALL, Storm::BUSY] {
+        run_seeds(&Settings::default(), |world| {
             watched_storm(world, storm, Some(counts.clone()))
         });
     }
@@ -325,19 +305,15 @@ fn each_write_is_reported_once_as_tentative_and_then_resolved() {
     assert!(is_enough, "too few events to be meaningful");
 }
 
-fn assert_detected(settings: &Settings) {
-    assert_bug_detected(400, settings, &[" missed "], |world| {
+fn assert_detected(bug: Bug) {
+    assert_bug_detected(400, &Settings::with_bug(bug), &[" missed "], |world| {
         watched_storm(world, Storm::BUSY, None)
     });
 }
 
 #[test]
 fn detects_tentative_event_after_commit() {
-    let planted = Bug::WatchCommittedAsTentative.into();
-    let settings = Settings {
-        planted,
-        ..Settings::default()
-    };
+    let settings = Settings::with_bug(Bug::WatchCommittedAsTentative);
     assert_bug_detected(
         400,
         &settings,
@@ -348,27 +324,15 @@ fn detects_tentative_event_after_commit() {
 
 #[test]
 fn detects_watch_skipping_history() {
-    let planted = Bug::WatchSkipsHistory.into();
-    assert_detected(&Settings {
-        planted,
-        ..Settings::default()
-    });
+    assert_detected(Bug::WatchSkipsHistory);
 }
 
 #[test]
 fn detects_partial_revision_treated_as_complete() {
-    let planted = Bug::WatchWholeRevisions.into();
-    assert_detected(&Settings {
-        planted,
-        ..Settings::default()
-    });
+    assert_detected(Bug::WatchWholeRevisions);
 }
 
 #[test]
 fn detects_subscribers_missing_a_snapshot() {
-    let planted = Bug::FeedOverSnapshot.into();
-    assert_detected(&Settings {
-        planted,
-        ..Settings::default()
-    });
+    assert_detected(Bug::FeedOverSnapshot);
 }

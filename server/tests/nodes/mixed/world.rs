@@ -1,36 +1,34 @@
-//! The simulated cluster: five full nodes with gateways, on simulated disks and an unreliable network.
-//! Nodes can be partitioned, killed, powered off and restarted.
+//! A simulated cluster of five nodes with one range under test, and the violations found in it.
 //!
 //! Request helpers are in `requests`, the workload is in `clients`, and the checks are in `ledger` and
 //! `checks`.
 
+use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_cluster::environment::{Clock, SimulatedClock};
-use quorate_cluster::transport::{FaultRates, SimulatedNetwork};
+use quorate_cluster::environment::Clock;
+use quorate_cluster::transport::FaultRates;
 use quorate_eventual::{EventualOptions, WriteObserver};
 use quorate_gateway::Limits;
-use quorate_proto::v1;
 use quorate_raft::{Group, seed_thread};
-use quorate_simulate::{NodeSettings, Process};
-use quorate_storage::disk::SimDisk;
+use quorate_simulate::{Cluster, EPOCH, NodeSettings, node_index, wait_until};
 use quorate_storage::disk::sim::SeededRng;
-use quorate_types::planted::{Bugs, plant_in_thread};
+use quorate_types::planted::{Bug, Bugs, plant_in_thread};
 use quorate_types::{NodeId, RangeId};
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::mixed::ledger::Ledger;
-
-pub use quorate_simulate::{EPOCH, node_id};
+use crate::requests::{mixed, new_keyspace};
+use crate::tasks::retry;
 
 pub const NODES: usize = 5;
 /// Default timeout, in simulated time.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
+const SYNC_LATENCY: Duration = Duration::from_micros(300);
 /// Link quality during a storm.
 pub const LOSSY_LINKS: FaultRates = FaultRates {
     lost_per_mille: 10,
@@ -49,10 +47,7 @@ pub struct Settings {
     /// Conflict policy of the test keyspace. `None` uses the default keyspace, which keeps siblings.
     pub conflict: Option<&'static str>,
     pub memory_bytes: usize,
-    pub segment_bytes: u64,
-    pub sync_latency: Duration,
     pub purge_entries: u64,
-    pub kept_entries: u64,
 }
 
 impl Default for Settings {
@@ -66,31 +61,59 @@ impl Default for Settings {
             planted: Bugs::default(),
             conflict: None,
             memory_bytes: 32 << 10,
-            segment_bytes: 128 << 10,
-            sync_latency: Duration::from_micros(300),
             purge_entries: 30,
-            kept_entries: 10,
         }
     }
 }
 
-struct Member {
-    disk: SimDisk,
-    clock: SimulatedClock,
-    process: Option<Process>,
-    life: Option<watch::Sender<()>>,
-    incarnation: u64,
+impl Settings {
+    pub fn with_bug(bug: Bug) -> Settings {
+        Settings {
+            planted: bug.into(),
+            ..Settings::default()
+        }
+    }
+
+    pub fn with_conflict(conflict: &'static str) -> Settings {
+        Settings {
+            conflict: Some(conflict),
+            ..Settings::default()
+        }
+    }
+
+    fn node_settings(&self, seed: u64, ledger: Arc<Mutex<Ledger>>) -> NodeSettings {
+        let record_dots =
+            move |_: RangeId, _: &Bytes, deltas: &[Bytes]| ledger.lock().record_dots(deltas);
+        NodeSettings {
+            segment_bytes: 128 << 10,
+            memory_bytes: self.memory_bytes,
+            flush_interval: Duration::from_millis(300),
+            purge_entries: self.purge_entries,
+            kept_entries: 10,
+            // Small, so that watches fall behind.
+            followed_events_max: Some(12),
+            eventual: EventualOptions {
+                witness: WriteObserver(Some(Arc::new(record_dots))),
+                ..self.eventual.clone()
+            },
+            limits: Limits {
+                // Small, so that watches stop within revisions.
+                watch_events_max: 1,
+                ..Limits::default()
+            },
+            ..NodeSettings::new(NODES, seed)
+        }
+    }
 }
 
 /// A cluster and the violations found in it. Nodes are indexed from 0.
 pub struct TestCluster {
     pub seed: u64,
-    pub network: SimulatedNetwork,
     pub ledger: Arc<Mutex<Ledger>>,
     /// Number of successful requests.
     pub responses: AtomicU64,
     pub settings: Settings,
-    members: Vec<Mutex<Member>>,
+    cluster: Cluster,
     rng: Mutex<SeededRng>,
     /// The last known ID and replicas of the test range.
     placement: Mutex<Option<(RangeId, Vec<NodeId>)>>,
@@ -102,82 +125,47 @@ pub struct TestCluster {
 
 pub type SharedCluster = Arc<TestCluster>;
 
+impl Deref for TestCluster {
+    type Target = Cluster;
+
+    fn deref(&self) -> &Cluster {
+        &self.cluster
+    }
+}
+
 impl TestCluster {
     /// Starts all nodes, and waits until all know the keyspace and it has a leader.
     pub async fn start(seed: u64, settings: Settings) -> SharedCluster {
         seed_thread(Some(seed));
         plant_in_thread(settings.planted);
-        let member = || {
-            let disk = SimDisk::new();
-            disk.set_sync_latency(settings.sync_latency);
-            Mutex::new(Member {
-                disk,
-                clock: SimulatedClock::new(EPOCH),
-                process: None,
-                life: None,
-                incarnation: 0,
-            })
-        };
-        let members = (0..NODES).map(|_| member()).collect();
+        let ledger = Arc::<Mutex<Ledger>>::default();
+        let node_settings = settings.node_settings(seed, ledger.clone());
         let world = Arc::new(TestCluster {
             seed,
-            network: SimulatedNetwork::new(seed),
-            ledger: Arc::default(),
+            ledger,
             responses: AtomicU64::new(0),
-            members,
+            cluster: Cluster::new(node_settings, NODES, SYNC_LATENCY),
             rng: Mutex::new(SeededRng::new(seed ^ 0x5eed)),
             placement: Mutex::default(),
             binding: OnceLock::new(),
             violations: Mutex::default(),
             settings,
         });
-        for at in world.node_indexes() {
+        for at in world.all() {
             world.restart(at).await;
         }
-        world.await_keyspace("default").await;
+        world.await_keyspace("default").await.unwrap();
         if let Some(conflict) = world.settings.conflict {
-            world.create(conflict).await;
+            let request = new_keyspace(world.keyspace(), mixed(conflict));
+            world.create_keyspace(request).await.unwrap();
         }
         world.init_binding();
         world.leader().await;
         world
     }
 
-    async fn create(&self, conflict: &str) {
-        let request = v1::CreateKeyspaceRequest {
-            name: self.keyspace().to_owned(),
-            options: Some(v1::KeyspaceOptions {
-                mode: "mixed".to_owned(),
-                conflict: conflict.to_owned(),
-                ..v1::KeyspaceOptions::default()
-            }),
-            ..v1::CreateKeyspaceRequest::default()
-        };
-        let gateway = self.process(0).unwrap().gateway;
-        let created = gateway
-            .admin()
-            .create_keyspace(request, Instant::now() + TIMEOUT);
-        created.await.unwrap();
-        self.await_keyspace(self.keyspace()).await;
-    }
-
-    async fn await_keyspace(&self, name: &str) {
-        let knows = |at: usize| {
-            let catalog = self.process(at).unwrap().raft.catalog();
-            catalog.keyspace(name).is_some()
-        };
-        self.eventually("the keyspace is known everywhere", || {
-            self.node_indexes().all(knows)
-        })
-        .await;
-    }
-
     pub fn keyspace(&self) -> &'static str {
         self.settings.conflict.map_or("default", |_| "other")
-    }
-
-    pub fn node_indexes(&self) -> std::ops::Range<usize> {
-        0..NODES
     }
 
     pub fn random_below(&self, bound: u64) -> u64 {
@@ -192,23 +180,9 @@ impl TestCluster {
         self.random_below(NODES as u64) as usize
     }
 
-    pub fn disk(&self, at: usize) -> SimDisk {
-        self.members[at].lock().disk.clone()
-    }
-
-    pub fn clock(&self, at: usize) -> SimulatedClock {
-        self.members[at].lock().clock.clone()
-    }
-
-    /// A node's process, or `None` if it is down.
-    pub fn process(&self, at: usize) -> Option<Process> {
-        self.members[at].lock().process.clone()
-    }
-
     /// The range that holds all test keys, and its primaries.
     pub fn range(&self) -> (RangeId, Vec<usize>) {
-        let mut running = self.node_indexes().filter_map(|at| self.process(at));
-        let known = running.find_map(|process| {
+        let known = self.processes().find_map(|process| {
             let catalog = process.raft.catalog();
             let (range, _) = catalog.keyspace(self.keyspace())?.route(b"");
             Some((range.id, range.replicas.clone()))
@@ -217,8 +191,7 @@ impl TestCluster {
         let mut placement = self.placement.lock();
         *placement = known.or(placement.take());
         let (range, replicas) = placement.clone().unwrap();
-        let at = |node: NodeId| usize::try_from(node.0 - 1).unwrap();
-        (range, replicas.into_iter().map(at).collect())
+        (range, replicas.into_iter().map(node_index).collect())
     }
 
     pub fn primaries(&self) -> Vec<usize> {
@@ -240,7 +213,7 @@ impl TestCluster {
             let agreed = leaders.iter().find(|leader| {
                 leaders.iter().filter(|other| other == leader).count() * 2 > primaries.len()
             });
-            let at = usize::try_from(agreed?.0 - 1).unwrap();
+            let at = node_index(*agreed?);
             self.process(at).map(|_| at)
         };
         self.eventually("there is a leader", || agreed_leader().is_some())
@@ -248,17 +221,35 @@ impl TestCluster {
         agreed_leader().unwrap()
     }
 
+    /// The leader, and the two other primaries.
+    pub async fn followers(&self) -> (usize, [usize; 2]) {
+        let leader = self.leader().await;
+        let mut others = self.primaries();
+        others.retain(|at| *at != leader);
+        (leader, [others[0], others[1]])
+    }
+
+    /// A node without a replica of the range.
+    pub fn stand_in(&self) -> usize {
+        self.others(&self.primaries())[0]
+    }
+
+    /// Polls until `problem` finds none. Reports the one that remains at the deadline, and then returns false.
+    pub async fn check_by(
+        &self,
+        deadline: Instant,
+        pause_ms: u64,
+        mut problem: impl AsyncFnMut() -> Option<String>,
+    ) -> bool {
+        let attempt = async || problem().await.map_or(Ok(()), Err);
+        let checked = retry(deadline, pause_ms, attempt).await;
+        checked.map_err(|it| self.report_violation(it)).is_ok()
+    }
+
     /// Waits until a condition holds, and panics on timeout.
-    pub async fn eventually(&self, description: &str, mut condition: impl FnMut() -> bool) {
-        let deadline = Instant::now() + TIMEOUT;
-        while !condition() {
-            assert!(
-                Instant::now() < deadline,
-                "seed {}: timed out waiting for: {description}",
-                self.seed
-            );
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+    pub async fn eventually(&self, description: &str, condition: impl FnMut() -> bool) {
+        let waited = wait_until(description, TIMEOUT, condition).await;
+        waited.unwrap_or_else(|error| panic!("seed {}: {error}", self.seed));
     }
 
     pub fn report_violation(&self, description: String) {
@@ -283,41 +274,30 @@ impl TestCluster {
 
     /// Partitions one node from all others.
     pub fn isolate(&self, at: usize) {
-        let others: Vec<usize> = self.node_indexes().filter(|other| *other != at).collect();
-        self.partition(&[at], &others);
+        self.partition(&[at], &self.others(&[at]));
     }
 
     /// Partitions two groups of nodes in both directions.
     pub fn partition(&self, left: &[usize], right: &[usize]) {
         self.note(|| format!("cut {left:?} | {right:?}"));
-        self.network.partition(&ids_of(left), &ids_of(right));
+        self.cluster.partition(left, right);
     }
 
     /// Kills a node's process. Its writes survive, whether synced or not.
     pub fn kill(&self, at: usize) {
-        self.stop_process(at, SimDisk::process_kill);
+        self.note(|| format!("node {at} is killed"));
+        self.cluster.kill(at);
     }
 
     /// Cuts a node's power. Unsynced writes are lost, torn or reordered.
     pub fn cut_power(&self, at: usize) {
-        let seed = self.random_below(u64::MAX);
-        self.stop_process(at, |disk| disk.power_cut(seed));
-    }
-
-    fn stop_process(&self, at: usize, surviving_disk: impl FnOnce(&SimDisk) -> SimDisk) {
-        self.note(|| format!("node {at} stops"));
-        self.network.crash(node_id(at));
-        let mut member = self.members[at].lock();
-        member.disk = surviving_disk(&member.disk);
-        member.life = None;
-        if let Some(process) = member.process.take() {
-            process.stop();
-        }
+        self.note(|| format!("node {at} loses power"));
+        self.cluster.cut_power(at, self.random_below(u64::MAX));
     }
 
     /// Kills nodes whose log or engine has failed, as the server does.
     pub fn reap_failed(&self) {
-        for at in self.node_indexes() {
+        for at in self.all() {
             let failed = self.process(at).is_some_and(|process| {
                 let raft = process.raft;
                 raft.log().failed().is_some() || raft.engine().failed().is_some()
@@ -334,59 +314,8 @@ impl TestCluster {
             return;
         }
         self.note(|| format!("node {at} starts"));
-        let (alive, life) = watch::channel(());
-        match self.open(at, life).await {
-            Ok(process) => {
-                let mut member = self.members[at].lock();
-                member.process = Some(process);
-                member.life = Some(alive);
-            }
-            Err(problem) => self.report_violation(format!("node {at} failed to start: {problem}")),
-        }
-    }
-
-    async fn open(&self, at: usize, life: watch::Receiver<()>) -> Result<Process, String> {
-        let (disk, clock, incarnation) = {
-            let mut member = self.members[at].lock();
-            member.incarnation += 1;
-            (
-                member.disk.clone(),
-                member.clock.clone(),
-                member.incarnation,
-            )
-        };
-        let settings = self.node_settings();
-        let process = settings.start(at, incarnation, disk, clock, &self.network, life);
-        process.await
-    }
-
-    fn node_settings(&self) -> NodeSettings {
-        let settings = &self.settings;
-        let ledger = self.ledger.clone();
-        let record_dots =
-            move |_: RangeId, _: &Bytes, deltas: &[Bytes]| ledger.lock().record_dots(deltas);
-        NodeSettings {
-            nodes: NODES,
-            rebuild_after: None,
-            has_regions: false,
-            seed: self.seed,
-            segment_bytes: settings.segment_bytes,
-            memory_bytes: settings.memory_bytes,
-            flush_interval: Duration::from_millis(300),
-            purge_entries: settings.purge_entries,
-            kept_entries: settings.kept_entries,
-            // Small, so that watches fall behind.
-            range_max_bytes: None,
-            followed_events_max: Some(12),
-            eventual: EventualOptions {
-                witness: WriteObserver(Some(Arc::new(record_dots))),
-                ..settings.eventual.clone()
-            },
-            limits: Limits {
-                // Small, so that watches stop within revisions.
-                watch_events_max: 1,
-                ..Limits::default()
-            },
+        if let Some(Err(problem)) = self.cluster.start(at).await {
+            self.report_violation(format!("node {at} failed to start: {problem}"));
         }
     }
 
@@ -395,7 +324,7 @@ impl TestCluster {
         self.network.heal();
         self.network.set_fault_rates(FaultRates::default());
         self.reap_failed();
-        for at in self.node_indexes() {
+        for at in self.all() {
             self.clock(at).set_offset(0);
             self.restart(at).await;
         }
@@ -403,10 +332,6 @@ impl TestCluster {
 
     /// Kills all nodes, so that the runtime has no tasks left.
     pub fn stop_all(&self) {
-        self.node_indexes().for_each(|at| self.kill(at));
+        self.all().for_each(|at| self.kill(at));
     }
-}
-
-fn ids_of(node_indexes: &[usize]) -> Vec<NodeId> {
-    node_indexes.iter().copied().map(node_id).collect()
 }

@@ -3,7 +3,6 @@
 
 use quorate_documents::{Form, Readings, line, parse, write};
 use quorate_gateway::GatewayError;
-use quorate_proto::v1;
 use quorate_types::Reason;
 use quorate_types::rng::SeededRng;
 use serde_json::{Map, Value, json};
@@ -11,7 +10,8 @@ use tokio::time::Instant;
 
 use super::capped::capped;
 use super::{assert_no_panic, each_seed, pick};
-use crate::cluster::world::{TIMEOUT, TestCluster, put, strong, with_cluster};
+use crate::cluster::world::{TIMEOUT, TestCluster, with_cluster};
+use crate::requests::{new_keyspace, put, strong};
 
 const DOCUMENT_ROUNDS: usize = 30;
 const SCHEMA_ROUNDS: usize = 12;
@@ -101,17 +101,13 @@ async fn create(world: &TestCluster, name: &str, schema: &Value) -> Result<(), G
     let mut options = strong("ordered");
     options.schemas.push(Default::default());
     options.schemas[0].schema = schema.to_string();
-    let request = v1::CreateKeyspaceRequest {
-        name: name.to_owned(),
-        options: Some(options),
-        ..Default::default()
-    };
+    let request = new_keyspace(name, options);
     let deadline = Instant::now() + TIMEOUT;
     world.gateways[0]
         .admin()
         .create_keyspace(request, deadline)
         .await?;
-    world.await_catalog(name).await;
+    world.await_keyspace(name).await.unwrap();
     Ok(())
 }
 

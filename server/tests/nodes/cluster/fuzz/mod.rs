@@ -14,6 +14,7 @@ mod requests;
 use std::cell::Cell;
 use std::sync::Once;
 
+use quorate_seeds::{number_from, run_seeds};
 use quorate_types::rng::SeededRng;
 
 thread_local! {
@@ -31,12 +32,12 @@ fn each_seed(run_seed: impl Fn(u64)) {
             default(panic);
         }));
     });
-    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let first = number("QUORATE_SEED", 0);
-    for seed in first..first + number("QUORATE_FUZZ", 1) {
-        println!("QUORATE_SEED={seed} cargo test -p quorate-server --test nodes fuzz");
+    let first = number_from("QUORATE_SEED").unwrap_or(0);
+    let seeds = first..first + number_from("QUORATE_FUZZ").unwrap_or(1);
+    run_seeds(seeds, "--workspace --test nodes fuzz", |seed| {
         run_seed(seed);
-    }
+        0
+    });
 }
 
 /// Fails if a task has panicked, and prints the input.

@@ -8,7 +8,6 @@ use prost::Message;
 use prost_reflect::{DynamicMessage, MethodDescriptor};
 use quorate_gateway::{JwtKeys, JwtOptions};
 use quorate_proto::v1;
-use quorate_proto::v1::change_access_request::{Change, RoleGrant};
 use quorate_server::http_paths;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -17,8 +16,9 @@ use tonic::Code;
 
 use super::messages::MessageGenerator;
 use super::{assert_no_panic, each_seed, mutated, pick};
-use crate::cluster::access::AuthCluster;
+use crate::cluster::access::{AuthCluster, role_grant};
 use crate::cluster::access_calls::{methods, path_of};
+use crate::requests::put;
 
 /// Requests per RPC and per HTTP path.
 const ROUNDS: usize = 8;
@@ -95,19 +95,8 @@ struct FuzzClient {
 impl FuzzClient {
     /// Creates a user who may read and write everything, with an access token and JWTs.
     async fn new(seed: u64, guarded: &AuthCluster) -> FuzzClient {
-        guarded.change(Change::AddRole("all".to_owned())).await;
-        let permissions = vec![v1::Permission::Read.into(), v1::Permission::Write.into()];
-        let grant = Some(v1::Grant {
-            keyspace: "*".to_owned(),
-            permissions,
-            ..Default::default()
-        });
-        guarded
-            .change(Change::Grant(RoleGrant {
-                role: "all".to_owned(),
-                grant,
-            }))
-            .await;
+        let permissions = [v1::Permission::Read, v1::Permission::Write];
+        guarded.role(role_grant("all", "*", "", &permissions)).await;
         let options = JwtOptions {
             issuer: "issuer".to_owned(),
             audience: "quorate".to_owned(),
@@ -221,11 +210,7 @@ fn a_node_survives_malformed_input_on_every_port() {
                 caller.send(address, make).await;
             }
             // Control: the node accepts an unmutated request with this framing.
-            let put = v1::PutRequest {
-                keyspace: "default".to_owned(),
-                key: "framed".into(),
-                ..Default::default()
-            };
+            let put = put("default", "framed", "");
             let mut socket = TcpStream::connect(guarded.grpc).await.unwrap();
             socket
                 .write_all(&grpc(

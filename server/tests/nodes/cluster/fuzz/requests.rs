@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use prost_reflect::{DescriptorPool, DynamicMessage};
-use quorate_proto::v1::pipeline_request::Request;
 use quorate_proto::{FILE_DESCRIPTOR_SET, v1};
 
 use super::messages::MessageGenerator;
 use super::{assert_no_panic, each_seed};
-use crate::cluster::world::{
-    NODES, TIMEOUT, at_level, get, hashed, level, put, strong, with_cluster,
+use crate::cluster::world::{NODES, TIMEOUT, with_cluster};
+use crate::requests::{
+    Call, LINEARIZABLE, Leveled, NEW_SESSION, ONE, get, hashed, put, scan, strong,
 };
 
 const REQUESTS: u64 = 4000;
@@ -49,27 +49,20 @@ fn a_cluster_survives_random_requests() {
             let (mut generator, mut served) = (MessageGenerator::new(seed, &KEYSPACES), 0);
             // One request for each kind of token comes first.
             let scan = v1::ScanRequest {
-                keyspace: "default".to_owned(),
                 limit: 1,
-                consistency: level("linearizable"),
-                ..Default::default()
+                ..scan("default", "").at(LINEARIZABLE)
             };
+            let in_session = get("default", "own/a").at("session");
+            let in_session = in_session.in_session(&NEW_SESSION);
             for request in [
-                put("default", "own/a", "v"),
-                put("default", "own/b", "v"),
-                Request::Scan(scan),
-                Request::Get(v1::GetRequest {
-                    consistency: Some(v1::Consistency {
-                        session_token: vec![0].into(),
-                        ..level("session").unwrap()
-                    }),
-                    ..get("default", "own/a")
-                }),
-                at_level(put("eventual", "own/a", "v"), "eventual:one"),
-                at_level(Request::Get(get("eventual", "own/a")), "eventual:one"),
+                put("default", "own/a", "v").untyped(),
+                put("default", "own/b", "v").untyped(),
+                scan.untyped(),
+                in_session.untyped(),
+                put("eventual", "own/a", "v").at(ONE).untyped(),
+                get("eventual", "own/a").at(ONE).untyped(),
             ] {
-                generator
-                    .record_tokens(&to_dynamic(Some(world.request(0, request).await.unwrap())));
+                generator.record_tokens(&to_dynamic(Some(world.call(0, request).await)));
             }
             for number in 0..REQUESTS {
                 let message = generator.message(&kind("quorate.v1.PipelineRequest"), 0);
@@ -79,7 +72,7 @@ fn a_cluster_survives_random_requests() {
                     .request
                     .unwrap();
                 let pending = world.request_with_timeout(
-                    (number % NODES) as usize,
+                    number as usize % NODES,
                     Duration::from_millis(300),
                     request.clone(),
                 );

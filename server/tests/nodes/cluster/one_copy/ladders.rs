@@ -52,11 +52,7 @@ fn a_replica_that_lags_behind_the_log_shows_no_siblings_of_ladder_puts() {
         let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
         let [writer, lagging] = keyspace.followers;
         world.network.set_base_latency(Duration::from_millis(5));
-        world.network.set_link_latency(
-            node_id(keyspace.leader),
-            node_id(lagging),
-            Duration::from_millis(400),
-        );
+        keyspace.delay(keyspace.leader, lagging, 400);
         let puts = ["a", "b"].map(|value| keyspace.write(writer, "k", put(value), LADDER));
         assert!(join_all(puts).await.iter().all(Written::is_linearizable));
         sleep(Duration::from_millis(50)).await;
@@ -96,11 +92,7 @@ fn a_late_attempt_erases_nothing() {
                 .is_linearizable()
         );
         for to in 0..4 {
-            world.network.set_link_latency(
-                node_id(coordinator),
-                node_id(to),
-                Duration::from_millis(200),
-            );
+            keyspace.delay(coordinator, to, 200);
         }
         let late = keyspace
             .write(
@@ -211,9 +203,7 @@ fn a_stand_in_does_not_replace_a_write_that_the_log_is_deciding() {
     with_cluster(20, |world| async move {
         let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
         let (node, leader) = (keyspace.stand_in, keyspace.leader);
-        world
-            .network
-            .set_link_latency(node_id(node), node_id(leader), Duration::from_millis(300));
+        keyspace.delay(node, leader, 300);
         let ladder = "linearizable@2500 > eventual:one";
         let first = keyspace.write(node, "k", put("first"), ladder);
         let second = async {
@@ -232,7 +222,7 @@ fn a_stand_in_does_not_replace_a_write_that_the_log_is_deciding() {
             ..keyspace.get_request("k", LINEARIZABLE)
         };
         assert_eq!(
-            world.get(leader, request).await.entry.unwrap().value,
+            world.call(leader, request).await.entry.unwrap().value,
             "first"
         );
     });

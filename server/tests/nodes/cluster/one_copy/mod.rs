@@ -9,19 +9,16 @@ mod sessions;
 
 use std::time::Duration;
 
-use quorate_cluster::version::CLUSTER_VERSION;
 use quorate_gateway::GatewayError;
-use quorate_proto::changes;
-use quorate_proto::v1::{
-    self, pipeline_request::Request, pipeline_response::Response, typed_value::Value,
-};
-use quorate_types::NodeId;
+use quorate_proto::v1::{self, pipeline_response::Response, typed_value::Value};
+use quorate_simulate::node_id;
 use quorate_types::causal::Update;
 use tokio::time::sleep;
 
-use crate::cluster::world::{TestCluster, eventually, get, level};
+use crate::cluster::world::{TestCluster, eventually};
+use crate::requests;
+use crate::requests::{Call, LINEARIZABLE, Leveled, Retryable, get, text, with_policy};
 
-const LINEARIZABLE: &str = "linearizable";
 const LADDER: &str = "linearizable@400 > eventual:one";
 /// Long enough to detect a partition, or to converge after one.
 const SETTLE: Duration = Duration::from_secs(6);
@@ -48,10 +45,6 @@ impl Written {
     }
 }
 
-fn node_id(node: usize) -> NodeId {
-    NodeId(node as u64 + 1)
-}
-
 fn put(value: &str) -> Update {
     Update::Put(value.to_owned().into())
 }
@@ -65,49 +58,32 @@ fn typed_texts(value: Value) -> Vec<String> {
     }
 }
 
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8(bytes.to_vec()).unwrap()
-}
-
 impl<'a> Keyspace<'a> {
     async fn create(world: &'a TestCluster, mode: &str, conflict: &str) -> Keyspace<'a> {
-        let is_raised = || {
-            world
-                .nodes
-                .iter()
-                .all(|node| node.catalog().cluster_version() == CLUSTER_VERSION)
-        };
-        eventually("the version is raised", is_raised).await;
+        world.await_current_version().await;
         let name = format!("{mode}-{conflict}").replace('_', "-");
-        let options = v1::KeyspaceOptions {
-            mode: mode.to_owned(),
-            conflict: conflict.to_owned(),
-            ..Default::default()
-        };
-        world.create(&name, options).await;
+        world.create(&name, with_policy(mode, conflict)).await;
         sleep(SETTLE).await;
-        let leader = world.leader(&name, "k").await;
-        let mut followers = world.replicas(&name, "k").0;
-        let stand_in = (0..4).find(|node| !followers.contains(node)).unwrap();
-        followers.retain(|node| *node != leader);
+        let (leader, followers) = world.followers(&name, "k").await;
+        let stand_in = world.stand_in(&name, "k");
         Keyspace {
             world,
             name,
             leader,
-            followers: followers.try_into().unwrap(),
+            followers,
             stand_in,
         }
     }
 
+    /// Delays the messages from one node to another.
+    fn delay(&self, from: usize, to: usize, millis: u64) {
+        let (network, latency) = (&self.world.network, Duration::from_millis(millis));
+        network.set_link_latency(node_id(from), node_id(to), latency);
+    }
+
     /// Delays the messages that a node receives.
     fn delay_to(&self, node: usize, millis: u64) {
-        for from in 0..4 {
-            self.world.network.set_link_latency(
-                node_id(from),
-                node_id(node),
-                Duration::from_millis(millis),
-            );
-        }
+        (0..4).for_each(|from| self.delay(from, node, millis));
     }
 
     fn new_id(&self) -> v1::RequestId {
@@ -128,38 +104,21 @@ impl<'a> Keyspace<'a> {
         at: &str,
         id: v1::RequestId,
     ) -> Result<Written, GatewayError> {
-        let (keyspace, key) = (self.name.clone(), key.to_owned().into());
-        let (consistency, request_id) = (level(at), Some(id));
+        let name = &self.name;
         let request = match update {
-            Update::Put(value) => Request::Put(v1::PutRequest {
-                keyspace,
-                key,
-                value,
-                consistency,
-                request_id,
-                ..Default::default()
-            }),
-            Update::Delete => Request::Delete(v1::DeleteRequest {
-                keyspace,
-                key,
-                consistency,
-                request_id,
-                ..Default::default()
-            }),
-            update => Request::Update(v1::UpdateRequest {
-                keyspace,
-                key,
-                change: Some(changes::to_wire(update)),
-                consistency,
-                request_id,
-                ..Default::default()
-            }),
+            Update::Put(value) => {
+                let request = requests::put(name, key, "").at(at).with_id(id);
+                v1::PutRequest { value, ..request }.untyped()
+            }
+            Update::Delete => requests::delete(name, key).at(at).with_id(id).untyped(),
+            update => {
+                let request = requests::update(name, key, update);
+                request.at(at).with_id(id).untyped()
+            }
         };
-        let (receipt, typed) = match self
-            .world
-            .request_with_timeout(node, Duration::from_secs(3), request)
-            .await?
-        {
+        let within = Duration::from_secs(3);
+        let served = self.world.request_with_timeout(node, within, request);
+        let (receipt, typed) = match served.await? {
             Response::Put(put) => (put.receipt, None),
             Response::Delete(delete) => (delete.receipt, None),
             Response::Update(update) => (update.receipt, update.typed.and_then(|it| it.value)),
@@ -178,15 +137,12 @@ impl<'a> Keyspace<'a> {
     }
 
     fn get_request(&self, key: &str, at: &str) -> v1::GetRequest {
-        v1::GetRequest {
-            consistency: level(at),
-            ..get(&self.name, key)
-        }
+        get(&self.name, key).at(at)
     }
 
     /// The values of a key, in the order of the response.
     async fn read(&self, node: usize, key: &str, at: &str) -> Vec<String> {
-        let got = self.world.get(node, self.get_request(key, at)).await;
+        let got = self.world.call(node, self.get_request(key, at)).await;
         match got.typed.and_then(|typed| typed.value) {
             Some(value) => typed_texts(value),
             None => got

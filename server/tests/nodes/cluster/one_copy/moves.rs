@@ -22,7 +22,7 @@ fn a_read_at_all_waits_for_the_new_primary() {
             let fallback = Box::pin(async {
                 loop {
                     let got = world
-                        .get(reader, keyspace.get_request("k", "eventual:all"))
+                        .call(reader, keyspace.get_request("k", "eventual:all"))
                         .await;
                     if !got.found || !got.receipt.as_ref().unwrap().fallback.is_empty() {
                         return got;

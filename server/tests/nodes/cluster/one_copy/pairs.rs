@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::cluster::world::with_cluster;
+use crate::requests::{batch, hashed, op_get, op_put, scan, txn};
 
 const MAJORITIES: [&str; 3] = [LINEARIZABLE, "eventual:quorum", "eventual:all"];
 
@@ -37,13 +38,8 @@ fn plain_values_behave_like_one_copy() {
                 assert_eq!(keyspace.read(node, &key, second).await, ["got"], "{key}");
 
                 keyspace.write(writer, &key, put("scanned"), first).await;
-                let scan = v1::ScanRequest {
-                    keyspace: keyspace.name.clone(),
-                    prefix: key.clone().into(),
-                    consistency: level(second),
-                    ..Default::default()
-                };
-                let page = world.scan(node, scan).await.unwrap();
+                let scan = scan(&keyspace.name, &key).at(second);
+                let page = world.call(node, scan).await;
                 assert_eq!(page.entries[0].value, "scanned", "{key}");
 
                 for (update, expected) in [(put("new"), &["new"][..]), (Update::Delete, &[])] {
@@ -125,11 +121,7 @@ fn a_stand_in_does_not_replace_a_slow_primary() {
         let keyspace = Keyspace::create(&world, "eventual", "siblings").await;
         let [writer, reader] = keyspace.followers;
         for node in [reader, keyspace.leader] {
-            world.network.set_link_latency(
-                node_id(writer),
-                node_id(node),
-                Duration::from_millis(150),
-            );
+            keyspace.delay(writer, node, 150);
         }
         keyspace.write(writer, "k", put("v"), "eventual:one").await;
         assert_eq!(keyspace.read(reader, "k", "eventual:all").await, ["v"]);
@@ -141,10 +133,7 @@ fn the_minority_reports_its_fallback_and_keeps_its_writes() {
     with_cluster(5, |world| async move {
         let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
         let [near, far] = keyspace.followers;
-        world.network.partition(
-            &[keyspace.leader, near].map(node_id),
-            &[far, keyspace.stand_in].map(node_id),
-        );
+        world.partition(&[keyspace.leader, near], &[far, keyspace.stand_in]);
         sleep(SETTLE).await;
         for (key, nodes) in [("a", [near, far]), ("b", [far, near])] {
             for (node, value) in nodes.into_iter().zip(["older", "newer"]) {
@@ -154,10 +143,10 @@ fn the_minority_reports_its_fallback_and_keeps_its_writes() {
                     .await;
                 assert_eq!(written.receipt.fallback, expected);
                 let got = world
-                    .get(node, keyspace.get_request(key, "eventual:quorum"))
+                    .call(node, keyspace.get_request(key, "eventual:quorum"))
                     .await;
                 assert_eq!(got.receipt.unwrap().fallback, expected);
-                let strict = Request::Get(keyspace.get_request(key, "eventual:quorum,strict"));
+                let strict = keyspace.get_request(key, "eventual:quorum,strict");
                 assert_eq!(world.request(node, strict).await.is_ok(), node == near);
             }
         }
@@ -194,9 +183,8 @@ fn a_fence_finds_a_strict_write_that_missed_the_leader() {
             .await;
         assert_eq!(written.receipt.fallback, "leader");
         for fence in [false, true] {
-            let mut request = keyspace.get_request("k", LINEARIZABLE);
-            request.consistency.as_mut().unwrap().fence = fence;
-            assert_eq!(world.get(leader, request).await.found, fence);
+            let request = keyspace.get_request("k", LINEARIZABLE).fenced(fence);
+            assert_eq!(world.call(leader, request).await.found, fence);
         }
     });
 }
@@ -226,35 +214,13 @@ fn an_update_that_overtakes_another_removes_no_other_element() {
 
 #[test]
 fn a_batch_applies_the_operations_of_one_key_in_order() {
-    use v1::operation::Operation;
     with_cluster(9, |world| async move {
         let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
         for node in 0..4 {
             let values = ["a", "b", "c", "d"].map(|it| format!("{it}{node}"));
-            let operations = values.iter().flat_map(|value| {
-                let put = v1::operation::Put {
-                    key: "k".into(),
-                    value: value.clone().into(),
-                    ..Default::default()
-                };
-                [
-                    Operation::Put(put),
-                    Operation::Get(v1::operation::Get { key: "k".into() }),
-                ]
-            });
-            let batch = Request::Batch(v1::BatchRequest {
-                keyspace: keyspace.name.clone(),
-                operations: operations
-                    .map(|it| v1::Operation {
-                        operation: Some(it),
-                    })
-                    .collect(),
-                consistency: level("eventual:quorum"),
-                request_id: None,
-            });
-            let Response::Batch(response) = world.request(node, batch).await.unwrap() else {
-                panic!("unexpected response");
-            };
+            let operations = values.iter().flat_map(|it| [op_put("k", it), op_get("k")]);
+            let request = batch(&keyspace.name, operations.collect()).at("eventual:quorum");
+            let response = world.call(node, request).await;
             let read = response.results.iter().filter_map(|it| it.entry.as_ref());
             assert_eq!(read.map(|it| text(&it.value)).collect::<Vec<_>>(), values);
         }
@@ -263,40 +229,21 @@ fn a_batch_applies_the_operations_of_one_key_in_order() {
 
 #[test]
 fn the_only_primary_waits_for_a_committed_transaction() {
-    use v1::operation::{Operation, Put};
     with_cluster(10, |world| async move {
         let mut keyspace = Keyspace::create(&world, "mixed", "siblings").await;
         keyspace.name = "single".to_owned();
         let options = v1::KeyspaceOptions {
             replication: 1,
-            partitioning: "hash(8)".to_owned(),
-            ..Default::default()
+            ..hashed(8)
         };
         world.create(&keyspace.name, options).await;
         sleep(SETTLE).await;
         (0..4).for_each(|node| keyspace.delay_to(node, 20));
         let keys = ["a", "b", "c", "d"];
         for key in keys {
-            let puts = keys.map(|key| Put {
-                key: key.into(),
-                value: "txn".into(),
-                ..Default::default()
-            });
-            let then = puts
-                .map(|put| v1::Operation {
-                    operation: Some(Operation::Put(put)),
-                })
-                .into();
-            let txn = v1::TxnRequest {
-                keyspace: keyspace.name.clone(),
-                then,
-                ..Default::default()
-            };
+            let txn = txn(&keyspace.name, keys.map(|key| op_put(key, "txn")).into());
             let primary = |key| world.replicas(&keyspace.name, key).0[0];
-            world
-                .request(primary("a"), Request::Txn(txn))
-                .await
-                .unwrap();
+            world.call(primary("a"), txn).await;
             keyspace
                 .write(primary(key), key, put("later"), "eventual:all")
                 .await;

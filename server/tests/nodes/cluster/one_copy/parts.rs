@@ -32,7 +32,7 @@ fn a_replica_that_missed_updates_of_a_map_shows_the_state_of_the_next() {
                 .await;
             sleep(Duration::from_millis(30)).await;
             let got = world
-                .get(reader, keyspace.get_request("k", "eventual:one"))
+                .call(reader, keyspace.get_request("k", "eventual:one"))
                 .await;
             assert_eq!(got.typed.unwrap().value, written.typed, "{mode}");
         });

@@ -5,8 +5,7 @@ use quorate_types::Reason;
 
 use super::*;
 use crate::cluster::world::with_cluster;
-
-const ONE: &str = "eventual:one";
+use crate::requests::{NEW_SESSION, ONE};
 
 struct Session<'a> {
     keyspace: &'a Keyspace<'a>,
@@ -18,50 +17,26 @@ impl<'a> Session<'a> {
     fn new(keyspace: &'a Keyspace<'a>) -> Self {
         Session {
             keyspace,
-            token: Bytes::from_static(&[0]),
+            token: NEW_SESSION,
             best_available: false,
         }
     }
 
-    fn consistency(&self, at: &str) -> Option<v1::Consistency> {
-        Some(v1::Consistency {
-            session_token: self.token.clone(),
-            best_available: self.best_available,
-            ..level(at)?
-        })
+    fn prepare<R: Leveled>(&self, request: R, at: &str) -> R {
+        let request = request.at(at).in_session(&self.token);
+        request.best_available(self.best_available)
     }
 
     async fn get(&mut self, node: usize, key: &str, at: &str) {
-        let request = v1::GetRequest {
-            consistency: self.consistency(at),
-            ..get(&self.keyspace.name, key)
-        };
-        self.token = self
-            .keyspace
-            .world
-            .get(node, request)
-            .await
-            .receipt
-            .unwrap()
-            .session_token;
+        let request = self.prepare(get(&self.keyspace.name, key), at);
+        let got = self.keyspace.world.call(node, request).await;
+        self.token = got.receipt.unwrap().session_token;
     }
 
     async fn put(&mut self, node: usize, key: &str, at: &str) -> Result<v1::Receipt, GatewayError> {
-        let request = Request::Put(v1::PutRequest {
-            keyspace: self.keyspace.name.clone(),
-            key: key.to_owned().into(),
-            value: "session".into(),
-            consistency: self.consistency(at),
-            ..Default::default()
-        });
-        let Response::Put(response) = self
-            .keyspace
-            .world
-            .request_with_timeout(node, SETTLE, request)
-            .await?
-        else {
-            panic!("unexpected response");
-        };
+        let request = self.prepare(requests::put(&self.keyspace.name, key, "session"), at);
+        let world = self.keyspace.world;
+        let response = world.request_with_timeout(node, SETTLE, request).await?;
         let receipt = response.receipt.unwrap();
         self.token = receipt.session_token.clone();
         Ok(receipt)
