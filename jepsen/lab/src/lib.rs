@@ -24,6 +24,7 @@ mod node;
 mod page;
 mod plan;
 pub mod ports;
+pub mod process;
 mod random;
 mod receipts;
 mod record;

@@ -2,15 +2,14 @@
 //!
 //! A node exits when its standard input closes, so none is left running if the lab itself is killed.
 
-use std::fs::File;
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::process::{Child, ChildStdin, Command};
+use rustix::process::Signal;
+use tokio::process::Command;
 
 use crate::error::LabError;
+use crate::process::Process;
 
 /// Maximum time for a graceful stop, after which the node is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,42 +18,12 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Node {
     pub(crate) id: usize,
     log: PathBuf,
-    running: Option<Running>,
+    running: Option<Process>,
     paused: bool,
     /// The number of times it was started.
     pub(crate) starts: u64,
     /// The exit code of the last process, if it exited on its own.
     pub(crate) exit: Option<i32>,
-}
-
-/// Kills a process group when dropped, because a third-party program may have started other processes.
-pub(crate) struct ProcessGroup(Option<Pid>);
-
-impl ProcessGroup {
-    /// `leader` must have been started in a group of its own.
-    pub(crate) fn of(leader: &Child) -> Self {
-        Self(
-            leader
-                .id()
-                .and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)),
-        )
-    }
-}
-
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        if let Some(group) = self.0 {
-            // The group may already be empty.
-            let _ = kill_process_group(group, Signal::KILL);
-        }
-    }
-}
-
-struct Running {
-    _group: ProcessGroup,
-    child: Child,
-    /// Kept open for as long as the node should run.
-    stdin: Option<ChildStdin>,
 }
 
 impl Node {
@@ -83,24 +52,9 @@ impl Node {
         if self.running.is_some() {
             return Ok(());
         }
-        let log = File::options().append(true).create(true).open(&self.log);
-        let log = log.map_err(|error| LabError::file(&self.log, error))?;
-        let stdout = log.try_clone();
-        let stdout = stdout.map_err(|error| LabError::file(&self.log, error))?;
-        let mut child = command
-            .stdin(Stdio::piped())
-            .stdout(stdout)
-            .stderr(log)
-            .process_group(0)
-            .kill_on_drop(true)
-            .spawn()
-            .map_err(self.process_error("failed to start"))?;
-        let stdin = child.stdin.take();
-        self.running = Some(Running {
-            _group: ProcessGroup::of(&child),
-            child,
-            stdin,
-        });
+        // A third-party node may consist of several processes.
+        let started = Process::start_group(&mut command, &self.log);
+        self.running = Some(started.map_err(self.process_error("failed to start"))?);
         self.paused = false;
         self.exit = None;
         self.starts += 1;
@@ -109,7 +63,7 @@ impl Node {
 
     /// The ID of the running process.
     pub(crate) fn process_id(&self) -> Option<u32> {
-        self.running.as_ref()?.child.id()
+        self.running.as_ref()?.id()
     }
 
     /// Whether its process is still running.
@@ -117,7 +71,7 @@ impl Node {
         let Some(running) = &mut self.running else {
             return false;
         };
-        match running.child.try_wait() {
+        match running.try_wait() {
             Ok(None) => return true,
             Ok(Some(status)) => self.exit = status.code(),
             // If waiting fails, treat the process as gone.
@@ -127,24 +81,20 @@ impl Node {
         false
     }
 
-    /// Signals the node's process group, because a third-party node may consist of several processes.
+    /// Returns whether there was a process to signal.
     fn signal(&self, signal: Signal) -> Result<bool, LabError> {
-        let pid = self.process_id().and_then(|id| i32::try_from(id).ok());
-        let Some(pid) = pid.and_then(Pid::from_raw) else {
-            return Ok(false);
-        };
-        kill_process_group(pid, signal)
-            .map_err(|error| self.process_error("failed to send a signal")(error.into()))?;
-        Ok(true)
+        let sent = self
+            .running
+            .as_ref()
+            .map_or(Ok(false), |running| running.signal(signal));
+        sent.map_err(self.process_error("failed to send a signal"))
     }
 
     /// Sends SIGKILL and waits for the exit. Returns the process's ID, if one was running.
     pub(crate) async fn kill(&mut self) -> Result<Option<u32>, LabError> {
         let id = self.process_id();
-        // This can fail if the process has just exited.
-        let _ = self.signal(Signal::KILL);
-        if let Some(mut running) = self.running.take() {
-            let killed = running.child.kill().await;
+        if let Some(running) = self.running.take() {
+            let killed = running.kill().await;
             killed.map_err(self.process_error("failed to kill the process"))?;
         }
         self.paused = false;
@@ -156,13 +106,11 @@ impl Node {
         let id = self.process_id();
         self.resume()?;
         if let Some(running) = &mut self.running {
-            drop(running.stdin.take());
+            running.close_stdin();
             self.signal(Signal::TERM)?;
         }
         if let Some(running) = &mut self.running
-            && tokio::time::timeout(STOP_TIMEOUT, running.child.wait())
-                .await
-                .is_err()
+            && running.wait(STOP_TIMEOUT).await.is_none()
         {
             return self.kill().await;
         }

@@ -8,7 +8,7 @@ use serde_json::Value as Json;
 use tokio::sync::Semaphore;
 
 use super::{ClientConfig, Program, Response};
-use crate::node::ProcessGroup;
+use crate::process::ProcessGroup;
 
 /// Client processes that start on demand. Clones share them.
 #[derive(Clone)]
