@@ -1,28 +1,10 @@
 //! `quorate jepsen compare --all-partitions`: a few cells of the atlas on real processes.
 
-use std::path::Path;
-use std::process::Output;
-use std::time::Duration;
-
 use serde_json::Value;
-use tempfile::TempDir;
 
-use crate::harness::BINARY;
+use crate::lab_run::LabRun;
 
-const RUN_TIMEOUT: Duration = Duration::from_secs(400);
-
-async fn atlas(dir: &Path, arguments: &str) -> Output {
-    let mut command = tokio::process::Command::new(BINARY);
-    command
-        .args("jepsen compare --all-partitions --output=json".split(' '))
-        .args(arguments.split(' '))
-        .arg("--dir")
-        .arg(dir)
-        .envs(std::env::var_os("QUORATE_ETCD").map(|path| ("ETCD", path)))
-        .kill_on_drop(true);
-    let result = tokio::time::timeout(RUN_TIMEOUT, command.output()).await;
-    result.expect("the run timed out").unwrap()
-}
+const ATLAS: &str = "compare --all-partitions --output=json";
 
 /// The roles that served any write at `level` after the grace period.
 fn writers(measurement: &Value, level: &str) -> Vec<u64> {
@@ -36,7 +18,7 @@ fn writers(measurement: &Value, level: &str) -> Vec<u64> {
 
 #[tokio::test]
 async fn invalid_options_are_rejected_before_anything_starts() {
-    let dir = TempDir::new().unwrap();
+    let lab = LabRun::new();
     for (arguments, expected) in [
         ("--cells=ring", "five/ring"),
         ("--grace=9s", "--cut-time 10s must be at least 3s longer"),
@@ -45,25 +27,19 @@ async fn invalid_options_are_rejected_before_anything_starts() {
         ("--hosts=proxy", "--target quorate"),
         ("--hosts=proxy --target=quorate --cells=net/loss", "netns"),
     ] {
-        let output = atlas(dir.path(), arguments).await;
-        assert!(!output.status.success(), "{output:?}");
-        assert!(format!("{output:?}").contains(expected), "{output:?}");
-        assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+        lab.expect_rejection(&format!("{ATLAS} {arguments}"), expected)
+            .await;
     }
 }
 
 #[tokio::test]
 #[ignore = "slow; needs root, etcd and strace"]
 async fn both_stores_get_the_same_faults() {
-    let dir = TempDir::new().unwrap();
+    let lab = LabRun::new();
     let arguments = "--cells=links/AB-BA-AC-CA,node/frozen-leader,node/follower-disk --jobs=1";
-    let output = atlas(dir.path(), arguments).await;
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    let results: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let output = lab.run(&format!("{ATLAS} {arguments}"), &[]).await;
+    assert_eq!(output.code, 0, "{}", output.stderr);
+    let results = output.json();
     let measurements = results["measurements"].as_array().unwrap();
     let [
         isolated,
@@ -84,7 +60,7 @@ async fn both_stores_get_the_same_faults() {
     assert_eq!(writers(etcd_stalled, "linearizable"), [0, 2]);
     for name in ["report.html", "served.svg", "lost.svg", "atlas.csv"] {
         assert!(
-            dir.path().join(name).metadata().unwrap().len() > 1000,
+            lab.dir.join(name).metadata().unwrap().len() > 1000,
             "{name}"
         );
     }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, quorate_command, run_to_completion, wait_until};
+use crate::cli::Cli;
+use crate::harness::{Cluster, wait_until};
 
 fn lines(dir: &Path) -> Vec<Value> {
     let files = fs::read_dir(dir).unwrap();
@@ -18,11 +19,13 @@ fn lines(dir: &Path) -> Vec<Value> {
     parsed.map(Result::unwrap).collect()
 }
 
-async fn verify(dir: &Path) -> (i32, String) {
-    let mut command = quorate_command();
-    command.args(["audit", "verify"]).arg(dir);
-    let result = run_to_completion(command, b"").await;
-    (result.code, format!("{}{}", result.text(), result.stderr))
+async fn verify(dir: &Path, code: i32, expected: &str) {
+    let arguments = ["audit", "verify", dir.to_str().unwrap()];
+    let output = Cli::default().expect(code, &arguments).await;
+    assert!(
+        (output.text() + &output.stderr).contains(expected),
+        "{output:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -63,14 +66,10 @@ async fn audit_log_records_requests_and_detects_tampering() {
     ];
     assert_eq!(entries(), expected);
     assert!(!format!("{:?}", lines(&dir)).contains("secret value"));
-    let (code, output) = verify(&dir).await;
-    assert_eq!(code, 0, "{output}");
-    assert!(output.contains("all intact"), "{output}");
+    verify(&dir, 0, "all intact").await;
 
     let file = fs::read_dir(&dir).unwrap().next().unwrap().unwrap().path();
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, text.replace("pay/1", "pay/2")).unwrap();
-    let (code, output) = verify(&dir).await;
-    assert_eq!(code, 7, "{output}");
-    assert!(output.contains("the line was changed"), "{output}");
+    verify(&dir, 7, "the line was changed").await;
 }

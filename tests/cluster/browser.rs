@@ -4,14 +4,15 @@
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use quorate_lab::process::Process;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tokio::process::Command;
 
 /// Viewport width, in CSS pixels.
 pub const PHONE_WIDTH: u64 = 390;
@@ -27,7 +28,7 @@ const ERROR_EVENTS: [&str; 3] = [
 ];
 
 pub struct Browser {
-    process: Child,
+    process: Process,
     requests: File,
     responses: Receiver<Value>,
     last_request_id: u64,
@@ -41,10 +42,11 @@ impl Browser {
     pub fn start(chromium: &Path) -> Browser {
         let profile = tempfile::tempdir().unwrap();
         let pipes = ["questions", "answers"].map(|name| profile.path().join(name));
-        let status = Command::new("mkfifo").args(&pipes).status().unwrap();
-        assert!(status.success());
+        let status = std::process::Command::new("mkfifo").args(&pipes).status();
+        assert!(status.unwrap().success());
         // Chromium reads from descriptor 3, and writes to 4.
-        let process = Command::new("sh")
+        let mut shell = Command::new("sh");
+        shell
             .args([
                 "-c",
                 r#"in=$1 out=$2; shift 2; exec "$@" 3<"$in" 4>"$out""#,
@@ -54,12 +56,8 @@ impl Browser {
             .arg(chromium)
             .args(["--headless=new", "--no-sandbox", "--disable-gpu"])
             .arg("--remote-debugging-pipe")
-            .arg(format!("--user-data-dir={}", profile.path().display()))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
+            .arg(format!("--user-data-dir={}", profile.path().display()));
+        let process = Process::start(&mut shell, &profile.path().join("output")).unwrap();
         let requests = File::options().write(true).open(&pipes[0]).unwrap();
         let reader = BufReader::new(File::open(&pipes[1]).unwrap());
         let (sender, responses) = channel();
@@ -200,11 +198,6 @@ impl Drop for Browser {
         let _ = self
             .requests
             .write_all(b"{\"id\":0,\"method\":\"Browser.close\"}\0");
-        let deadline = Instant::now() + EXIT_TIMEOUT;
-        while matches!(self.process.try_wait(), Ok(None)) && Instant::now() < deadline {
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        self.process.reap(EXIT_TIMEOUT);
     }
 }

@@ -2,10 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::process::Stdio;
+use std::time::Duration;
 
-use crate::harness::{Cluster, READY_TIMEOUT, free_address, quorate_command, wait_until};
-use crate::ports::expect;
+use quorate_lab::process::Process;
+
+use crate::cli::Cli;
+use crate::harness::{Cluster, READY_TIMEOUT, free_address, wait_until};
+use crate::http::expect;
 use crate::tools::require;
 
 fn render(values: &str) -> String {
@@ -48,7 +51,7 @@ async fn pods_spread_replicas_over_their_zones() {
     assert!(
         manifests.contains("name: QUORATE_ZONE") && manifests.contains("mountPath: /secret-keys")
     );
-    let cluster = Cluster::launch(0);
+    let cluster = Cluster::empty();
     let keys = cluster.dir().join("keys");
     fs::write(&keys, "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=").unwrap();
     let (grpc, http) = (ZONES.map(|_| free_address()), ZONES.map(|_| free_address()));
@@ -68,12 +71,10 @@ async fn pods_spread_replicas_over_their_zones() {
         let items = text
             .lines()
             .filter_map(|line| line.trim().strip_prefix("- "));
-        let mut pod = quorate_command();
-        pod.args(["server", "--http-listen", &http[number].to_string()])
-            .args(items.filter(|item| item.starts_with("--")))
-            .envs([("QUORATE_ZONE", *zone), ("QUORATE_LOG", "off")])
-            .stdin(Stdio::null());
-        pods.push(pod.spawn().unwrap());
+        let mut pod = Cli::default().command(&format!("server --http-listen {}", http[number]));
+        pod.args(items.filter(|item| item.starts_with("--")))
+            .envs([("QUORATE_ZONE", *zone), ("QUORATE_LOG", "off")]);
+        pods.push(Process::start(&mut pod, &cluster.dir().join("pods.log")).unwrap());
     }
     let options = quorate_client::ClientOptions {
         endpoints: vec![grpc[0].to_string()],
@@ -98,6 +99,6 @@ async fn pods_spread_replicas_over_their_zones() {
     )
     .await;
     for mut pod in pods {
-        pod.kill().await.unwrap();
+        pod.reap(Duration::ZERO);
     }
 }

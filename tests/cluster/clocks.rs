@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_cluster::environment::{Clock, SystemClock};
 
-use crate::harness::{Cluster, READY_TIMEOUT, free_address, wait_until};
+use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 
 /// Much longer than the test takes, and much shorter than the clock offset.
 const TTL: &str = "10m";
@@ -15,18 +15,10 @@ const EXPIRY_PASSES: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_clock_an_hour_ahead_raises_alarm_and_expires_no_key() {
-    let mut cluster = Cluster::launch(0);
-    let addresses: Vec<_> = (1..=3_u64).map(|id| (id, free_address())).collect();
-    for (id, listen) in &addresses {
-        let peers = addresses.iter().filter(|(peer, _)| peer != id);
-        let mut extra_args: Vec<String> = peers
-            .map(|(peer, address)| format!("--peer={peer}={address}"))
-            .collect();
-        let offset = cluster.dir().join(format!("clock-{id}"));
-        extra_args.push(format!("--clock-offset-file={}", offset.display()));
-        cluster.add(*id, *listen, extra_args);
-    }
-    cluster.ready().await;
+    let cluster = Cluster::empty();
+    let dir = cluster.dir().display().to_string();
+    let offset_file = |id| vec![format!("--clock-offset-file={dir}/clock-{id}")];
+    let cluster = cluster.bootstrap(3, offset_file).await;
     let put = ["put", "lives", "value", "--ttl", TTL];
     cluster.expect(0, &put).await;
     let leader = cluster.leader().await;
@@ -77,13 +69,13 @@ async fn check_alert_metrics(cluster: &Cluster, node: u64, offset_file: &std::pa
 }
 
 async fn check_values_and_expiry(cluster: &Cluster, value: &str) {
-    assert_eq!(cluster.expect_line(0, "get key").await.text(), value);
-    cluster.expect_line(0, "put short value --ttl 100ms").await;
+    assert_eq!(cluster.expect(0, "get key").await.text(), value);
+    cluster.expect(0, "put short value --ttl 100ms").await;
     wait_until("a value to expire", READY_TIMEOUT, async || {
         cluster.run(&["get", "short"]).await.text().is_empty()
     })
     .await;
-    cluster.expect_line(0, "get long").await;
+    cluster.expect(0, "get long").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -101,24 +93,24 @@ async fn data_with_future_revisions_is_backed_up_restored_and_salvaged() {
     source.node(1).start();
     source.ready().await;
     source.expect(0, &["backup", "create", &backups]).await;
-    source.expect_line(0, "put key first").await;
+    source.expect(0, "put key first").await;
     check_values_and_expiry(&source, "first").await;
     let between = SystemClock.now().to_rfc3339();
     check_values_and_expiry(&source, "first").await;
-    source.expect_line(0, "put key second").await;
+    source.expect(0, "put key second").await;
     source.expect(0, &["backup", "create", &backups]).await;
 
     let target = source.start_another(1).await;
-    target.expect_line(0, "keyspace create own").await;
+    target.expect(0, "keyspace create own").await;
     target
-        .expect_line(0, "put kept value --ttl 10m --keyspace own")
+        .expect(0, "put kept value --ttl 10m --keyspace own")
         .await;
-    target.expect_line(0, "delete ready").await;
+    target.expect(0, "delete ready").await;
     target
         .expect(0, &["backup", "restore", &backups, "--at", &between])
         .await;
     check_values_and_expiry(&target, "first").await;
-    target.expect_line(0, "get kept --keyspace own").await;
+    target.expect(0, "get kept --keyspace own").await;
 
     source.node(1).kill();
     let lost = source.node(1).dir.display().to_string();
@@ -139,7 +131,7 @@ async fn eventual_keyspace_works_after_its_only_node_started_with_a_wrong_clock(
     let mut cluster =
         Cluster::start_with(1, &[format!("--clock-offset-file={}", offset.display())]).await;
     cluster
-        .expect_line(
+        .expect(
             0,
             "keyspace create hits --mode eventual --conflict counter --ttl 1s",
         )
@@ -148,19 +140,17 @@ async fn eventual_keyspace_works_after_its_only_node_started_with_a_wrong_clock(
     std::fs::write(&offset, AHEAD_MS).unwrap();
     cluster.node(1).start();
     // Only the eventual store is written, so no revision shows the wrong time.
-    wait_until("an increment", READY_TIMEOUT, async || {
-        let increment = ["incr", "during", "--keyspace", "hits"];
-        cluster.run(&increment).await.code == 0
-    })
-    .await;
+    cluster
+        .wait_for_success("incr during --keyspace hits")
+        .await;
     std::fs::write(&offset, "0").unwrap();
     wait_until("the counter to expire", READY_TIMEOUT, async || {
         cluster
-            .expect_line(0, "scan --keyspace hits")
+            .expect(0, "scan --keyspace hits")
             .await
             .text()
             .is_empty()
     })
     .await;
-    cluster.expect_line(0, "incr after --keyspace hits").await;
+    cluster.expect(0, "incr after --keyspace hits").await;
 }

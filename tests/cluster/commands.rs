@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
+use crate::harness::{Cluster, READY_TIMEOUT, retry, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn basic_commands_work() {
@@ -263,13 +263,15 @@ async fn invalid_input_is_rejected_with_specific_error() {
     let long_key = "k".repeat(5 << 10);
     let large = vec![b'v'; 2 << 20];
     // On a busy machine the first attempt may time out, which makes the effect unknown (exit code 6).
-    let mut refused = None;
-    wait_until("a definite outcome", READY_TIMEOUT, async || {
-        let output = cluster.run_with_stdin(&["put", "large", "-"], &large).await;
-        refused.insert(output).code != 6
+    let large = retry("a definite outcome", READY_TIMEOUT, async || {
+        let output = cluster.run_with_stdin("put large -", &large).await;
+        if output.code == 6 {
+            Err(output)
+        } else {
+            Ok(output)
+        }
     })
     .await;
-    let large = refused.unwrap();
     assert_eq!(large.code, 2, "{large:?}");
     assert!(large.stderr.contains("1048576"), "{large:?}");
     for (arguments, expected) in [
@@ -311,10 +313,7 @@ async fn linearizable_requests_fail_without_majority() {
     // A follower learns slightly later that the put was committed.
     let first = cluster.node(1).listen.to_string();
     let get_at_node_1 = ["get", "k", "--level", "stale", "--endpoints", &first];
-    wait_until("the put at node 1", READY_TIMEOUT, async || {
-        cluster.run(&get_at_node_1).await.code == 0
-    })
-    .await;
+    cluster.wait_for_success(&get_at_node_1).await;
     cluster.node(2).kill();
     cluster.node(3).kill();
     let read = cluster.run(&["get", "k", "--timeout", "1500ms"]).await;

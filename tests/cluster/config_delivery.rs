@@ -5,20 +5,15 @@ use std::fs;
 use std::process::Stdio;
 use std::time::Duration;
 
+use crate::files::write;
 use crate::harness::{Cluster, wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn write(cluster: &Cluster, name: &str, text: &str) -> String {
-    let path = cluster.dir().join(name);
-    fs::write(&path, text).unwrap();
-    path.display().to_string()
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_and_prefixes_give_the_intended_values() {
     let cluster = Cluster::start(1).await;
-    cluster.expect_line(0, "put apple/token other").await;
+    cluster.expect(0, "put apple/token other").await;
     for (name, text) in [
         ("a.yaml", "db: {host: h}\n---\nempty:\n---\n"),
         (".env", "DB_HOST=h\nEMPTY=\n"),
@@ -28,22 +23,22 @@ async fn files_and_prefixes_give_the_intended_values() {
             "{\"db/host\": \"h\", // comment\n\"empty\": \"\",}",
         ),
     ] {
-        let path = write(&cluster, name, text);
+        let path = write(cluster.dir(), name, text);
         cluster
             .expect(0, &["config", "apply", "app", &path, "--prune"])
             .await;
         let preview = cluster.expect(0, &["config", "diff", "new", &path]).await;
         assert!(preview.text().contains("(empty)"), "{preview:?}");
         let variables = cluster
-            .expect_line(0, "exec --prefix app --pristine -- /usr/bin/env")
+            .expect(0, "exec --prefix app --pristine -- /usr/bin/env")
             .await;
         assert_eq!(variables.text(), "DB_HOST=h\nEMPTY=", "{name}");
     }
-    let path = write(&cluster, "twice.yaml", "a/b: 1\na:\n  b: 2\n");
+    let path = write(cluster.dir(), "twice.yaml", "a/b: 1\na:\n  b: 2\n");
     let refused = cluster.expect(2, &["config", "apply", "app", &path]).await;
     assert!(refused.stderr.contains("twice.yaml: line 3"), "{refused:?}");
     for template in ["{{ get('apple/token', 'none') }}", "{{ keys('apple/') }}"] {
-        let path = write(&cluster, "t.j2", template);
+        let path = write(cluster.dir(), "t.j2", template);
         let refused = cluster
             .expect(
                 1,
@@ -67,18 +62,16 @@ async fn flags_keep_their_type_and_have_a_history() {
         ("off --type string", 0, "\"off\""),
         ("1.10", 0, "\"1.10\""),
     ] {
-        cluster
-            .expect_line(code, &format!("flag set pay {value}"))
-            .await;
-        let found = cluster.expect_line(0, "flag get pay --output json").await;
+        cluster.expect(code, &format!("flag set pay {value}")).await;
+        let found = cluster.expect(0, "flag get pay --output json").await;
         assert_eq!(found.json()["value"].to_string(), expected, "{value}");
     }
-    cluster.expect_line(0, "flag delete pay").await;
+    cluster.expect(0, "flag delete pay").await;
     for missing in ["flag delete pay", "flag get pay", "flag history other"] {
-        cluster.expect_line(3, missing).await;
+        cluster.expect(3, missing).await;
     }
     let history = cluster
-        .expect_line(0, "flag history pay --output json")
+        .expect(0, "flag history pay --output json")
         .await
         .lines();
     assert_eq!(history.len(), 7);
@@ -95,7 +88,7 @@ async fn clusters_do_not_share_copies() {
         for (cluster, name) in [(&production, "production"), (&staging, "staging")] {
             cluster.client().put("app/db", name).await.unwrap();
             let exec = format!("exec --prefix app/ --cache {cache} --level {level} -- printenv DB");
-            assert_eq!(cluster.expect_line(0, &exec).await.text(), name);
+            assert_eq!(cluster.expect(0, &exec).await.text(), name);
         }
     }
 }
@@ -110,11 +103,10 @@ async fn failed_deliveries_are_retried() {
         wait_until(text, TIMEOUT, has_text).await;
     };
     client.put("app/host", "first").await.unwrap();
-    write(&cluster, "t.j2", "{{ get('app/host') }}");
+    write(cluster.dir(), "t.j2", "{{ get('app/host') }}");
     let dirs = ["etc", "loaded", "cache"].map(|name| dir.join(name));
     dirs.iter().for_each(|dir| fs::create_dir(dir).unwrap());
-    let mut render = cluster.command();
-    render.args("render t.j2 etc/out --prefix app/ --cache cache --on-change".split(' '));
+    let mut render = cluster.command("render t.j2 etc/out --prefix app/ --cache cache --on-change");
     render
         .arg("cp etc/out loaded/out")
         .current_dir(dir)

@@ -20,11 +20,8 @@ fn spawn(cluster: &Cluster, line: &str, script: &str) -> Child {
         .create(true)
         .append(true)
         .open(cluster.dir().join("errors"));
-    let mut command = cluster.command();
-    command
-        .args(line.split(' '))
-        .arg(script)
-        .current_dir(cluster.dir());
+    let mut command = cluster.command(&Vec::from_iter(line.split(' ')));
+    command.arg(script).current_dir(cluster.dir());
     command
         .stdout(Stdio::null())
         .stderr(errors.unwrap())
@@ -44,8 +41,7 @@ fn read(cluster: &Cluster, name: &str) -> String {
 }
 
 fn write(cluster: &Cluster, name: &str, text: &str) {
-    let path = cluster.dir().join(name);
-    fs::write(&path, text).unwrap();
+    let path = crate::files::write(cluster.dir(), name, text);
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
@@ -79,12 +75,12 @@ async fn wait_for_reports(
 async fn values_outlast_the_cluster_until_it_is_restored() {
     let mut cluster = Cluster::start(1).await;
     let dir = cluster.dir().display().to_string();
-    cluster.expect_line(0, "put app/v saved").await;
+    cluster.expect(0, "put app/v saved").await;
     cluster
-        .expect_line(0, &format!("backup create {dir}/backup"))
+        .expect(0, &format!("backup create {dir}/backup"))
         .await;
-    cluster.expect_line(0, "put app/v lost").await;
-    cluster.expect_line(0, "put app/added 1").await;
+    cluster.expect(0, "put app/v lost").await;
+    cluster.expect(0, "put app/added 1").await;
     write(&cluster, "t.j2", "{{ get('app/v', 'none') }}");
     let exec = spawn(
         &cluster,
@@ -106,14 +102,14 @@ async fn values_outlast_the_cluster_until_it_is_restored() {
     wait_for(&cluster, "errors", "was replaced").await;
     assert_eq!(read(&cluster, "out"), "lost");
     let from_copy = format!("exec --prefix app --cache {dir}/cache -- printenv V");
-    assert_eq!(cluster.expect_line(0, &from_copy).await.text(), "lost");
-    let empty = cluster.expect_line(0, "exec --prefix other -- true").await;
+    assert_eq!(cluster.expect(0, &from_copy).await.text(), "lost");
+    let empty = cluster.expect(0, "exec --prefix other -- true").await;
     assert!(empty.stderr.contains("is empty"), "{empty:?}");
     let _without_copy = spawn(&cluster, "exec --prefix app -- sh -c", "echo $V > late");
     wait_for(&cluster, "errors", "until its keyspace is restored").await;
 
     cluster
-        .expect_line(0, &format!("backup restore {dir}/backup"))
+        .expect(0, &format!("backup restore {dir}/backup"))
         .await;
     wait_for(&cluster, "starts", "lost saved").await;
     wait_for(&cluster, "out", "saved").await;
@@ -128,18 +124,18 @@ async fn exec_returns_to_the_last_version_that_worked() {
     let cluster = Cluster::start(1).await;
     write(&cluster, "check", "[ $V != hung ] || sleep 900");
     let line = "exec --prefix app --cache cache --restart --health-check ./check --health-timeout 2s -- sh -c";
-    cluster.expect_line(0, "put app/v good").await;
+    cluster.expect(0, "put app/v good").await;
     let exec = spawn(&cluster, line, PROGRAM);
     wait_for_reports(&cluster, 1, |report| report.healthy).await;
-    cluster.expect_line(0, "put app/v hung").await;
+    cluster.expect(0, "put app/v hung").await;
     wait_for(&cluster, "starts", "good hung good").await;
     wait_for_reports(&cluster, 1, |report| report.detail.contains("health check")).await;
     stop(exec).await;
 
-    cluster.expect_line(0, "put app/v bad").await;
+    cluster.expect(0, "put app/v bad").await;
     let exec = spawn(&cluster, line, PROGRAM);
     wait_for(&cluster, "starts", "good bad good").await;
-    cluster.expect_line(0, "put app/v fixed").await;
+    cluster.expect(0, "put app/v fixed").await;
     wait_for(&cluster, "starts", "bad good fixed").await;
     stop(exec).await;
 }
@@ -147,7 +143,7 @@ async fn exec_returns_to_the_last_version_that_worked() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn instances_take_turns_to_restart() {
     let cluster = Cluster::start(1).await;
-    cluster.expect_line(0, "put app/v old").await;
+    cluster.expect(0, "put app/v old").await;
     // Logs the first check of each instance, whose process ID is the argument.
     write(
         &cluster,
@@ -157,7 +153,7 @@ async fn instances_take_turns_to_restart() {
     let line = "exec --prefix app --restart --health-check ./check\t$PPID -- sh -c";
     let fleet = [(); 3].map(|()| spawn(&cluster, line, PROGRAM));
     wait_for_reports(&cluster, 3, |report| report.healthy).await;
-    cluster.expect_line(0, "put app/v new").await;
+    cluster.expect(0, "put app/v new").await;
     wait_for(&cluster, "starts", "new ready new ready new ready").await;
     futures::future::join_all(fleet.map(stop)).await;
 }
@@ -165,7 +161,7 @@ async fn instances_take_turns_to_restart() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_reloads_are_remembered_and_reverted() {
     let cluster = Cluster::start(1).await;
-    cluster.expect_line(0, "put app/v good").await;
+    cluster.expect(0, "put app/v good").await;
     write(&cluster, "t.j2", "{{ get('app/v') }}\n");
     let line = "render t.j2 out --prefix app/ --cache cache --on-change-timeout 2s --on-change";
     let render = spawn(&cluster, line, "false");
@@ -177,7 +173,7 @@ async fn failed_reloads_are_remembered_and_reverted() {
         "cat out >> loads; grep -q good out || sleep 900",
     );
     wait_for_reports(&cluster, 1, |report| report.healthy && report.uses == ["v"]).await;
-    cluster.expect_line(0, "put app/v hung").await;
+    cluster.expect(0, "put app/v hung").await;
     wait_for(&cluster, "loads", "good hung good").await;
     wait_for_reports(&cluster, 1, |report| report.detail.contains("timed out")).await;
     stop(render).await;
@@ -200,10 +196,10 @@ async fn layers_are_merged_and_exposed_secrets_cause_a_warning() {
         "put app/base/w 1",
         "put app/env/prod/v private",
     ] {
-        cluster.expect_line(0, line).await;
+        cluster.expect(0, line).await;
     }
     let exec = "exec --prefix app --layers base,env/prod,none --pristine -- /usr/bin/env";
-    assert_eq!(cluster.expect_line(0, exec).await.text(), "V=private\nW=1");
+    assert_eq!(cluster.expect(0, exec).await.text(), "V=private\nW=1");
     write(&cluster, "t.j2", "{{ get('app/v') }}");
     write(&cluster, "out", "");
     for (options, expected, warns) in [
@@ -213,7 +209,7 @@ async fn layers_are_merged_and_exposed_secrets_cause_a_warning() {
     ] {
         let dir = cluster.dir().display();
         let line = format!("render {dir}/t.j2 {dir}/out --prefix app --layers {options}");
-        let done = cluster.expect_line(0, &line).await;
+        let done = cluster.expect(0, &line).await;
         assert_eq!(done.stderr.contains("--mode"), warns, "{done:?}");
         assert_eq!(read(&cluster, "out"), expected);
     }
@@ -237,7 +233,7 @@ async fn an_import_writes_each_configuration_at_once() {
         format!("put {metadata}/web/instance/a {{}} --keyspace new"),
         format!("import {dir}/values --prefix web/ --keyspace new"),
     ] {
-        cluster.expect_line(0, &line).await;
+        cluster.expect(0, &line).await;
     }
     let client = cluster.client().keyspace("new").unwrap();
     let revision = async |key: &str| {

@@ -2,27 +2,22 @@
 //! and kills at arbitrary times.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
 use quorate_client::config::Config;
-use quorate_client::{Client, ClientOptions, ScanOptions};
+use quorate_client::{Client, ScanOptions};
 use tempfile::TempDir;
 
-use crate::harness::{Cluster, CommandOutput, READY_TIMEOUT, count_from_env};
+use crate::cli::CommandOutput;
+use crate::files::{read_tree, write};
+use crate::harness::{Cluster, count_from_env};
 
 /// Number of files in the large-bundle test.
 const FILES: usize = 2000;
 /// Number of files in the bundle whose apply is killed repeatedly.
 const KILL_TEST_FILES: usize = 300;
-
-fn write(dir: &Path, name: &str, text: &str) {
-    let path = dir.join(name);
-    std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-    std::fs::write(path, text).unwrap();
-}
 
 fn name(number: usize) -> String {
     format!("service-{}/config-{number}.yaml", number % 40)
@@ -32,23 +27,9 @@ fn yaml_tree(files: usize) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     for number in 0..files {
         let text = format!("replicas: {number}\nimage: \"app:{number}\"\nlimits:\n  cpu: 2\n");
-        write(dir.path(), &name(number), &text);
+        write(dir.path(), name(number), &text);
     }
     dir
-}
-
-fn read_tree(dir: &Path) -> BTreeMap<String, Vec<u8>> {
-    let files = walkdir::WalkDir::new(dir).into_iter();
-    let files = files
-        .map(Result::unwrap)
-        .filter(|entry| entry.file_type().is_file());
-    files
-        .map(|file| {
-            let name = file.path().strip_prefix(dir).unwrap();
-            let bytes = std::fs::read(file.path()).unwrap();
-            (name.to_str().unwrap().to_owned(), bytes)
-        })
-        .collect()
 }
 
 fn counts(output: &CommandOutput) -> (u64, u64, u64) {
@@ -86,7 +67,7 @@ async fn large_bundle_applies_atomically_and_round_trips() {
     assert_eq!(found, FILES);
 
     for number in 0..10 {
-        write(tree.path(), &name(number * 7), "replicas: 0\n");
+        write(tree.path(), name(number * 7), "replicas: 0\n");
     }
     let diff = cluster
         .expect(
@@ -235,7 +216,7 @@ async fn documents_flatten_to_keys_and_invalid_bundles_change_nothing() {
     }
     let one = tempfile::tempdir().unwrap();
     write(one.path(), "fits", "x");
-    write(one.path(), "large", &"x".repeat((1 << 20) + 1));
+    write(one.path(), "large", "x".repeat((1 << 20) + 1));
     let one = one.path().to_str().unwrap();
     let output = cluster.expect(2, &["config", "apply", "app", one]).await;
     assert!(output.stderr.contains("app/large: "), "{output:?}");
@@ -271,7 +252,7 @@ async fn documents_flatten_to_keys_and_invalid_bundles_change_nothing() {
     );
     let large = tempfile::tempdir().unwrap();
     for number in 0..24 {
-        write(large.path(), &number.to_string(), &"x".repeat(1 << 20));
+        write(large.path(), number.to_string(), "x".repeat(1 << 20));
     }
     let output = cluster
         .expect(
@@ -328,10 +309,7 @@ async fn document_export_preserves_formatting() {
 
 /// Counts the keys under `app/` by value.
 async fn generations(cluster: &Cluster) -> BTreeMap<String, usize> {
-    let client = cluster.client_with(ClientOptions {
-        timeout: READY_TIMEOUT,
-        ..ClientOptions::default()
-    });
+    let client = cluster.persistent_client();
     let mut all = Box::pin(client.scan_all(ScanOptions::prefix("app/")));
     let mut found = BTreeMap::new();
     while let Some(entry) = all.try_next().await.unwrap() {
@@ -365,7 +343,7 @@ async fn kill_applies(rounds: impl IntoIterator<Item = usize>) -> (usize, usize)
     let dir = tempfile::tempdir().unwrap();
     let fill = |generation: usize| {
         for number in 0..KILL_TEST_FILES {
-            write(dir.path(), &number.to_string(), &generation.to_string());
+            write(dir.path(), number.to_string(), generation.to_string());
         }
     };
     let dir = dir.path().to_str().unwrap();
@@ -377,16 +355,14 @@ async fn kill_applies(rounds: impl IntoIterator<Item = usize>) -> (usize, usize)
     let (mut applied, mut not_applied) = (0, 0);
     for round in rounds {
         fill(round);
-        let mut command = cluster.command();
-        command.args(["config", "apply", "app", dir]);
+        let mut command = cluster.command(&["config", "apply", "app", dir]);
         command.stdout(std::process::Stdio::null());
         let mut child = command.spawn().unwrap();
         // Spread the kills over the whole duration of an apply, including its last moments.
         let share = u32::try_from(round * 7 % 20).unwrap();
         tokio::time::sleep(apply_duration * share / 16).await;
         if round % 8 == 0 {
-            let leader = cluster.leader().await;
-            cluster.node(leader).kill();
+            let leader = cluster.kill_leader().await;
             child.wait().await.unwrap();
             cluster.node(leader).start();
             cluster.ready().await;
@@ -562,7 +538,7 @@ async fn history_limit_prunes_steps_and_their_values() {
     // The CLI keeps 1,000 steps by default. Lowering the limit later drops many steps at once.
     let dir = tempfile::tempdir().unwrap();
     for number in 0..4 {
-        write(dir.path(), "changing", &format!("now {number}"));
+        write(dir.path(), "changing", format!("now {number}"));
         let path = dir.path().to_str().unwrap();
         cluster.expect(0, &["config", "apply", "app", path]).await;
     }

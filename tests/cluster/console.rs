@@ -5,12 +5,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use quorate_client::WriteOptions;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::browser::{Browser, PHONE_WIDTH};
 use crate::chromium::chromium;
-use crate::harness::{Cluster, wait_until};
+use crate::harness::{Cluster, wait_until, write_at};
+use crate::http::expect;
 
 /// Used as key and value. It leaves a trace if the browser interprets it as HTML.
 const MARKUP: &str = "<img src=x onerror=window.wasRun=1>";
@@ -87,9 +86,8 @@ async fn populate(cluster: &Cluster) {
     let docs = cluster.client().keyspace("docs").unwrap();
     for value in ["one", "two"] {
         let blind = WriteOptions {
-            ladder: "eventual:all".parse().ok(),
             context: Some("".into()),
-            ..WriteOptions::default()
+            ..write_at("eventual:all")
         };
         docs.put_with("title", value, blind).await.unwrap();
     }
@@ -137,28 +135,15 @@ async fn check_keyboard_actions(browser: &mut Browser, console: &str, cluster: &
     browser.wait_for_text("while it is watched");
 }
 
-/// Sends a raw HTTP request and returns the whole response.
-pub async fn http_request(node: SocketAddr, request: &str) -> String {
-    let mut socket = TcpStream::connect(node).await.unwrap();
-    let request = format!("{request}\r\nconnection: close\r\n\r\n");
-    socket.write_all(request.as_bytes()).await.unwrap();
-    let mut response = String::new();
-    socket.read_to_string(&mut response).await.unwrap();
-    response
-}
-
 /// Asserts that pages from other origins can neither read nor change anything.
 async fn assert_same_origin_only(node: SocketAddr) {
-    let check = async |request: &str, status: &str| {
-        let response = http_request(node, request).await;
-        let status_line = format!("HTTP/1.1 {status} ");
-        assert!(response.starts_with(&status_line), "{request}: {response}");
-        let head = response.split("\r\n\r\n").next().unwrap().to_lowercase();
+    let check = async |status: u16, line: &str, headers: &[&str]| {
+        let head = expect(status, node, line, headers).await.head;
         assert!(!head.contains("access-control-"), "{head}");
         head
     };
-    let data = "GET /console/data/cluster HTTP/1.1\r\nhost: ";
-    let head = check(&format!("{data}{node}"), "200").await;
+    let data = "GET /console/data/cluster";
+    let head = check(200, data, &[]).await;
     for guard in [
         "default-src 'none'",
         "frame-ancestors 'none'",
@@ -167,17 +152,12 @@ async fn assert_same_origin_only(node: SocketAddr) {
     ] {
         assert!(head.contains(guard), "{guard}: {head}");
     }
-    check(&format!("{data}rebound.example"), "421").await;
-    check(
-        &format!("{data}{node}\r\nsec-fetch-site: cross-site"),
-        "421",
-    )
-    .await;
-    let post = data.replace("GET", "POST");
-    check(&format!("{post}{node}\r\ncontent-length: 0"), "405").await;
-    let form_post = post.replace("cluster", "do/switch");
-    check(&format!("{form_post}{node}\r\ncontent-length: 0"), "421").await;
-    check(&format!("GET / HTTP/1.1\r\nhost: {node}"), "200").await;
+    check(421, data, &["host: rebound.example"]).await;
+    check(421, data, &["sec-fetch-site: cross-site"]).await;
+    let empty = ["content-length: 0"];
+    check(405, "POST /console/data/cluster", &empty).await;
+    check(421, "POST /console/data/do/switch", &empty).await;
+    check(200, "GET /", &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -264,9 +244,9 @@ async fn a_browser_shows_thousands_of_ranges() {
 }
 
 /// Control: the errors that the tests above check for are detectable.
-#[test]
+#[tokio::test]
 #[ignore = "needs chromium"]
-fn browser_reports_script_errors() {
+async fn browser_reports_script_errors() {
     let chromium = chromium();
     let mut browser = Browser::start(&chromium);
     // The script comes first, because content before a script may be rendered before the script runs.

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use quorate_client::ClientOptions;
 use quorate_types::stable_hash;
-use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{Cluster, READY_TIMEOUT, count_from_env, wait_until};
 #[cfg(feature = "planted-faults")]
@@ -47,7 +46,6 @@ async fn sigterm_right_after_the_first_response_stops_a_node_cleanly() {
     node.kill();
     for _ in 0..3 {
         node.start();
-        let pid = Pid::from_raw(node.pid().try_into().unwrap()).unwrap();
         // The port is bound early, but the server responds only once it serves.
         wait_until("a response", READY_TIMEOUT, async || {
             let Ok(mut stream) = TcpStream::connect(node.listen) else {
@@ -60,9 +58,7 @@ async fn sigterm_right_after_the_first_response_stops_a_node_cleanly() {
             stream.read_exact(&mut [0]).is_ok()
         })
         .await;
-        // Starting `kill` would take too long.
-        kill_process(pid, Signal::TERM).unwrap();
-        let status = node.wait_for_exit().await;
+        let status = node.terminate().await;
         assert!(status.success(), "{status}");
     }
 }
@@ -122,7 +118,8 @@ async fn kill_under_load(
 ) -> Ledger {
     let clients = (0..CLIENTS).map(|_| cluster.client_with(ClientOptions::default()));
     let load = Load::start(clients.collect(), prefix);
-    wait_for_progress(&load, "writes before the kill").await;
+    let progress = |phase| load.wait_for_writes(phase, WRITES_PER_PHASE, PROGRESS_TIMEOUT);
+    progress("writes before the kill").await;
     let ids = cluster.ids();
     let killed = match victim {
         Victim::Leader => vec![cluster.leader().await],
@@ -136,23 +133,15 @@ async fn kill_under_load(
         cluster.node(*id).kill();
     }
     if killed.len() == 1 {
-        wait_for_progress(&load, "writes while one is down").await;
+        progress("writes while one is down").await;
     }
     for id in &killed {
         cluster.node(*id).start();
     }
-    wait_for_progress(&load, "writes after the restart").await;
+    progress("writes after the restart").await;
     let ledger = load.finish().await;
     cluster.ready().await;
     ledger
-}
-
-async fn wait_for_progress(load: &Load, description: &str) {
-    let goal = load.acknowledged() + WRITES_PER_PHASE;
-    wait_until(description, PROGRESS_TIMEOUT, async || {
-        load.acknowledged() >= goal
-    })
-    .await;
 }
 
 /// Waits until all replicas are at one position, and asserts that their content is the same.

@@ -95,8 +95,7 @@ async fn wiped_node_does_not_vote_until_rebuilt() {
     })
     .await;
     // The new disk is still accepted after a restart.
-    cluster.node(3).kill();
-    cluster.node(3).start();
+    cluster.node(3).restart();
     wait_until("the value after a restart", RECOVERY_TIMEOUT, async || {
         get_from_node(&mut cluster, 3, "acked").await.as_deref() == Some("NEW")
     })
@@ -146,7 +145,7 @@ async fn stale_data_dir_is_set_aside_and_rebuilt() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_waits_for_all_initial_members() {
-    let mut cluster = Cluster::launch(0);
+    let mut cluster = Cluster::empty();
     let addresses: Vec<_> = (1..=3).map(|id| (id, free_address())).collect();
     let peers_of = |id: u64| {
         let others = addresses.iter().filter(|(peer, _)| *peer != id);
@@ -158,17 +157,7 @@ async fn bootstrap_waits_for_all_initial_members() {
         cluster.add(*id, *listen, peers_of(*id));
     }
     let (_, third) = addresses[2];
-    wait_until(
-        "node 1 to log the missing peer",
-        RECOVERY_TIMEOUT,
-        async || {
-            cluster
-                .node(1)
-                .log_tail()
-                .contains(&format!("3 at {third}"))
-        },
-    )
-    .await;
+    cluster.wait_for_log(1, &format!("3 at {third}")).await;
     for id in [1, 2] {
         assert_eq!(get_from_node(&mut cluster, id, "k").await, None);
         let endpoint = cluster.node(id).listen.to_string();

@@ -4,15 +4,14 @@
 //! A command ending in `&` runs in the background, must print what the page shows, and must not fail. A
 //! missing program fails the test. The reader's own programs (a server, a proxy) are replaced by stubs.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Signal, kill_process_group};
-use tokio::process::{Child, Command};
+use quorate_lab::process::Process;
+use tokio::process::Command;
 
-use crate::harness::{BINARY, Cluster, process_id, quorate_command, run_to_completion};
+use crate::cli::{BINARY, Cli, run_to_completion};
+use crate::harness::Cluster;
 use crate::page::{ShownCommand, Step, inline_commands, masked, steps};
 
 /// Each of these pages continues with the keys of the earlier ones.
@@ -48,17 +47,8 @@ struct DocRunner<'a> {
 /// A command running in the background.
 struct BackgroundCommand {
     example: ShownCommand,
-    child: Child,
+    process: Process,
     output: PathBuf,
-}
-
-impl Drop for BackgroundCommand {
-    fn drop(&mut self) {
-        // Kill its child processes too.
-        if let Some(pid) = self.child.id() {
-            let _ = kill_process_group(process_id(pid), Signal::KILL);
-        }
-    }
 }
 
 impl<'a> DocRunner<'a> {
@@ -82,9 +72,9 @@ impl<'a> DocRunner<'a> {
     async fn run_page(&mut self, page: &str) -> Result<(), String> {
         for step in steps(page)? {
             match step {
-                Step::Comment(remark) if remark == OUTAGE_REMARK => self.signal_all("STOP"),
+                Step::Comment(remark) if remark == OUTAGE_REMARK => self.cluster.signal_all("STOP"),
                 Step::Comment(remark) if remark == RECOVERY_REMARK => {
-                    self.signal_all("CONT");
+                    self.cluster.signal_all("CONT");
                     self.cluster.ready().await;
                 }
                 Step::Comment(_) => {}
@@ -92,12 +82,6 @@ impl<'a> DocRunner<'a> {
             }
         }
         self.check_background_commands().await
-    }
-
-    fn signal_all(&mut self, name: &str) {
-        for id in self.cluster.ids() {
-            self.cluster.node(id).signal(name);
-        }
     }
 
     async fn step(&mut self, example: ShownCommand) -> Result<(), String> {
@@ -160,18 +144,12 @@ impl<'a> DocRunner<'a> {
     }
 
     fn start(&mut self, example: ShownCommand) {
-        let output = self.dir.join(format!("line-{}.out", example.line));
-        let file = File::create(&output).unwrap();
-        let mut command = self.shell(&format!("exec 2>&1; {}", example.text));
-        command
-            .process_group(0)
-            .stdin(Stdio::null())
-            .stdout(file)
-            .stderr(Stdio::null());
-        let child = command.spawn().unwrap();
+        let output = self.dir.join(format!("command-{}.out", self.commands_run));
+        // In a group, so that its child processes are killed too.
+        let process = Process::start_group(&mut self.shell(&example.text), &output).unwrap();
         self.running.push(BackgroundCommand {
             example,
-            child,
+            process,
             output,
         });
     }
@@ -184,7 +162,7 @@ impl<'a> DocRunner<'a> {
                 let actual = std::fs::read_to_string(&running.output).unwrap();
                 let compared = compare(&running.example, &actual);
                 let (line, text) = (running.example.line, &running.example.text);
-                if let Some(status) = running.child.try_wait().unwrap()
+                if let Some(status) = running.process.try_wait().unwrap()
                     && !status.success()
                 {
                     return Err(format!("line {line}: {status}: {text}\n{actual}"));
@@ -200,21 +178,13 @@ impl<'a> DocRunner<'a> {
     }
 
     fn shell(&self, script: &str) -> Command {
-        let mut command = self.cluster.command();
-        let mut shell = Command::new("sh");
-        for (name, value) in command.as_std_mut().get_envs() {
-            match value {
-                Some(value) => shell.env(name, value),
-                None => shell.env_remove(name),
-            };
-        }
+        let mut shell = self.cluster.cli().program("sh");
         let path = std::env::var("PATH").unwrap_or_default();
         shell
             .args(["-c", script])
             .current_dir(&self.dir)
             .env("PATH", format!("{}/bin:{path}", self.dir.display()))
-            .env("USER", "ann")
-            .kill_on_drop(true);
+            .env("USER", "ann");
         shell
     }
 }
@@ -309,9 +279,8 @@ async fn find_help(words: &[&str]) -> Result<(String, usize), String> {
             && (consumed == 0 || lists_command(&help, word))
         {
             consumed += 1;
-            let mut command = quorate_command();
-            command.args(&words[..consumed]).arg("--help");
-            let output = run_to_completion(command, b"").await;
+            let arguments = [&words[..consumed], &["--help"]].concat();
+            let output = Cli::default().run(&arguments).await;
             if output.code != 0 {
                 return Err(format!("no command `{}`", words[..consumed].join(" ")));
             }

@@ -1,7 +1,7 @@
 //! When a node lacks information that others have, the client tries the next node and reports the most
 //! informative error.
 
-use crate::harness::{Cluster, READY_TIMEOUT, free_address, wait_until};
+use crate::harness::{Cluster, free_address};
 
 /// One request of each kind that depends on the Raft log.
 const REQUESTS: [&[&str]; 5] = [
@@ -25,14 +25,9 @@ async fn client_retries_past_node_without_catalog() {
     let isolated_address = free_address();
     cluster.add(9, isolated_address, peers.into());
     let isolated_endpoint = isolated_address.to_string();
-    wait_until("a response", READY_TIMEOUT, async || {
-        cluster
-            .run(&["status", "--endpoints", &isolated_endpoint])
-            .await
-            .code
-            == 0
-    })
-    .await;
+    cluster
+        .wait_for_success(&["status", "--endpoints", &isolated_endpoint])
+        .await;
     let keyspaces = ["keyspace", "list"];
     for request in REQUESTS.iter().chain([&&keyspaces[..]]) {
         let arguments = [

@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, ClientOptions, ReadOptions, WriteOptions};
+use quorate_client::{Client, ClientOptions};
 use quorate_proto::v1::{EventualStatus, RangeStatus};
 use quorate_types::{KeyspaceOptions, Mode};
 
-use crate::harness::{Cluster, READY_TIMEOUT, count_from_env, wait_until};
+use crate::harness::{
+    Cluster, READY_TIMEOUT, count_from_env, read_at, retry, wait_until, write_at,
+};
 
 const CLIENTS: u64 = 8;
 pub const KEYSPACE: &str = "carts";
@@ -23,20 +25,6 @@ const LATENCY_LIMIT: Duration = Duration::from_millis(400);
 const FAST_PER_MILLE: u64 = 999;
 /// Maximum time to converge after the last node has restarted.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(10);
-
-fn write_one() -> WriteOptions {
-    WriteOptions {
-        ladder: Some("eventual:one".parse().unwrap()),
-        ..WriteOptions::default()
-    }
-}
-
-fn read_one() -> ReadOptions {
-    ReadOptions {
-        ladder: Some("eventual:one".parse().unwrap()),
-        ..ReadOptions::default()
-    }
-}
 
 pub async fn create_eventual_keyspace(cluster: &Cluster) {
     let options = KeyspaceOptions {
@@ -61,26 +49,15 @@ async fn first_range(client: &Client, hash: bool) -> Option<RangeStatus> {
 /// Waits until all primaries hold the same data, and returns their statuses.
 async fn wait_for_convergence(cluster: &Cluster, timeout: Duration) -> Vec<EventualStatus> {
     let client = cluster.client();
-    let mut found = Vec::new();
-    wait_until("all primaries to converge", timeout, async || {
-        let Some(range) = first_range(&client, true).await else {
-            return false;
-        };
-        let stores = range
-            .replicas
-            .iter()
-            .map(|replica| replica.eventual.clone());
-        let Some(stores) = stores.collect::<Option<Vec<_>>>() else {
-            return false;
-        };
-        let same = stores
-            .iter()
-            .all(|store| !store.hash.is_empty() && store.hash == stores[0].hash);
-        found = stores;
-        same && found.len() == 3
+    retry("all primaries to converge", timeout, async || {
+        let range = first_range(&client, true).await.unwrap_or_default();
+        let stores = Vec::from_iter(range.replicas.iter().filter_map(|it| it.eventual.clone()));
+        let is_same = |it: &EventualStatus| !it.hash.is_empty() && it.hash == stores[0].hash;
+        let converged =
+            stores.len() == 3 && range.replicas.len() == 3 && stores.iter().all(is_same);
+        converged.then_some(stores).ok_or(range)
     })
-    .await;
-    found
+    .await
 }
 
 /// Counters and stop flag shared by the clients.
@@ -106,14 +83,14 @@ async fn put_and_get(
         let (key, value) = (format!("{number}/{count}"), format!("value {count}"));
         let started = Instant::now();
         let put = client
-            .put_with(key.clone(), value.clone(), write_one())
+            .put_with(key.clone(), value.clone(), write_at("eventual:one"))
             .await;
         count_request(&stats, put.is_ok(), started);
         if put.is_err() {
             continue;
         }
         let started = Instant::now();
-        let got = client.get_with(key.clone(), read_one()).await;
+        let got = client.get_with(key.clone(), read_at("eventual:one")).await;
         let seen = got.ok().and_then(|got| got.entry).map(|entry| entry.value);
         // The replica may not have the write yet. This only checks availability.
         count_request(&stats, seen.is_none_or(|seen| seen == value), started);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, CommandOutput, run_to_completion, wait_until};
+use crate::harness::{Cluster, wait_until};
 
 /// Timeout for failure detection and write propagation, allowing for a busy machine.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -22,72 +22,54 @@ async fn siblings_are_shown_and_resolved() {
 }
 
 async fn create_keyspace(cluster: &Cluster, name: &str, conflict: &str) {
-    let create = ["keyspace", "create", name, "--mode", "eventual"];
-    cluster
-        .expect(0, &[&create[..], &["--conflict", conflict]].concat())
-        .await;
-}
-
-/// Runs a command in a keyspace, and expects an exit code.
-async fn run_in_keyspace(
-    cluster: &Cluster,
-    keyspace: &str,
-    code: i32,
-    arguments: &[&str],
-) -> CommandOutput {
-    cluster
-        .expect(code, &[arguments, &["--keyspace", keyspace]].concat())
-        .await
-}
-
-async fn run_in_docs(cluster: &Cluster, arguments: &[&str]) -> CommandOutput {
-    run_in_keyspace(cluster, "docs", 0, arguments).await
+    let create = format!("keyspace create {name} --mode eventual --conflict {conflict}");
+    cluster.expect(0, &create).await;
 }
 
 /// Creates siblings with two puts, the second with an empty context.
 async fn conflict(cluster: &Cluster, key: &str, values: [&str; 2]) -> [String; 2] {
+    let docs = cluster.keyspace("docs");
     let empty = cluster.dir().join("empty");
     std::fs::write(&empty, b"").unwrap();
-    let first = run_in_docs(cluster, &["put", key, values[0]]).await.text();
+    let first = docs.expect(0, &["put", key, values[0]]).await.text();
     let empty = empty.to_str().unwrap();
-    let second = run_in_docs(cluster, &["put", key, values[1], "--context", empty]).await;
+    let second = docs
+        .expect(0, &["put", key, values[1], "--context", empty])
+        .await;
     let seen = std::fs::read(cluster.dir().join("empty")).unwrap();
     assert!(!seen.is_empty(), "the new context is written back");
     [first, second.text()]
 }
 
 async fn contexts(cluster: &Cluster) {
-    let put = run_in_docs(cluster, &["put", "title", "A", "-o", "json"]).await;
+    let docs = cluster.keyspace("docs");
+    let put = docs.expect(0, &["put", "title", "A", "-o", "json"]).await;
     let put = put.json();
     assert_eq!(put["key"], "title");
     assert!(put["dot"].is_string() && put["revision"].is_null(), "{put}");
 
     let seen = cluster.dir().join("seen");
     let seen = seen.to_str().unwrap();
-    run_in_docs(cluster, &["get", "title", "--context", seen]).await;
-    run_in_docs(cluster, &["put", "title", "B"]).await;
+    docs.expect(0, &["get", "title", "--context", seen]).await;
+    docs.expect(0, &["put", "title", "B"]).await;
     // This context covers A, which is already replaced, but not B.
-    run_in_docs(cluster, &["put", "title", "C", "--context", seen]).await;
-    let got = run_in_docs(cluster, &["get", "title", "-o", "json"])
-        .await
-        .json();
+    docs.expect(0, &["put", "title", "C", "--context", seen])
+        .await;
+    let got = docs.expect(0, &["get", "title", "-o", "json"]).await.json();
     assert_eq!(values(&got), ["B", "C"], "{got}");
     assert!(got["context"].is_string(), "{got}");
 
     // The context saved by that put covers only C. The context from a get covers both.
-    run_in_docs(cluster, &["get", "title", "--context", seen]).await;
-    run_in_docs(cluster, &["put", "title", "D", "--context", seen]).await;
-    assert_eq!(run_in_docs(cluster, &["get", "title"]).await.stdout, b"D\n");
+    docs.expect(0, &["get", "title", "--context", seen]).await;
+    docs.expect(0, &["put", "title", "D", "--context", seen])
+        .await;
+    assert_eq!(docs.expect(0, &["get", "title"]).await.stdout, b"D\n");
 
-    let other = run_in_keyspace(
-        cluster,
-        "docs",
-        2,
-        &["put", "other", "v", "--context", seen],
-    )
-    .await;
+    let other = docs
+        .expect(2, &["put", "other", "v", "--context", seen])
+        .await;
     assert!(other.stderr.contains("context"), "{other:?}");
-    run_in_keyspace(cluster, "docs", 3, &["get", "other"]).await;
+    docs.expect(3, &["get", "other"]).await;
 }
 
 /// Returns all values of a key, sorted.
@@ -102,48 +84,46 @@ fn values(got: &Value) -> Vec<String> {
 }
 
 async fn resolutions(cluster: &Cluster) {
+    let docs = cluster.keyspace("docs");
     let dots = conflict(cluster, "k", ["one", "two"]).await;
-    let shown = run_in_docs(cluster, &["get", "k"]).await.text();
+    let shown = docs.expect(0, &["get", "k"]).await.text();
     for dot in &dots {
         assert!(shown.contains(&format!(", dot {dot}\n")), "{shown}");
     }
-    let listed = run_in_docs(cluster, &["resolve", "k"]).await;
+    let listed = docs.expect(0, &["resolve", "k"]).await;
     assert_eq!(listed.text(), shown);
     assert!(listed.stderr.contains("--pick"), "{listed:?}");
-    run_in_keyspace(cluster, "docs", 2, &["resolve", "k", "--pick", "3"]).await;
+    docs.expect(2, &["resolve", "k", "--pick", "3"]).await;
 
-    run_in_docs(cluster, &["resolve", "k", "--pick", &dots[1]]).await;
-    assert_eq!(run_in_docs(cluster, &["get", "k"]).await.text(), "two");
-    let again = run_in_docs(cluster, &["resolve", "k", "--pick", "1"]).await;
+    docs.expect(0, &["resolve", "k", "--pick", &dots[1]]).await;
+    assert_eq!(docs.expect(0, &["get", "k"]).await.text(), "two");
+    let again = docs.expect(0, &["resolve", "k", "--pick", "1"]).await;
     assert!(again.text().contains("nothing to resolve"), "{again:?}");
 
     conflict(cluster, "k", ["one", "two"]).await;
-    run_in_docs(cluster, &["resolve", "k", "--value", "both"]).await;
-    assert_eq!(run_in_docs(cluster, &["get", "k"]).await.text(), "both");
+    docs.expect(0, &["resolve", "k", "--value", "both"]).await;
+    assert_eq!(docs.expect(0, &["get", "k"]).await.text(), "both");
 
     conflict(cluster, "k", ["one", "two"]).await;
-    let resolved = run_in_docs(cluster, &["resolve", "k", "--delete", "-o", "json"]).await;
+    let resolved = docs
+        .expect(0, &["resolve", "k", "--delete", "-o", "json"])
+        .await;
     assert_eq!(resolved.json()["resolved"], true, "{resolved:?}");
-    run_in_keyspace(cluster, "docs", 3, &["get", "k"]).await;
-    run_in_keyspace(cluster, "docs", 3, &["resolve", "k"]).await;
+    docs.expect(3, &["get", "k"]).await;
+    docs.expect(3, &["resolve", "k"]).await;
 
-    run_in_docs(cluster, &["put", "k", "v"]).await;
-    let deleted = run_in_docs(cluster, &["delete", "k", "-o", "json"])
-        .await
-        .json();
+    docs.expect(0, &["put", "k", "v"]).await;
+    let deleted = docs.expect(0, &["delete", "k", "-o", "json"]).await.json();
     assert_eq!(deleted["deleted"], 1, "{deleted}");
     assert!(deleted["dot"].is_string(), "{deleted}");
 }
 
 async fn editors(cluster: &Cluster) {
+    let docs = cluster.keyspace("docs");
     conflict(cluster, "k", ["one", "two"]).await;
     let edit = async |editor: &str| {
-        let mut command = cluster.command();
-        command
-            .args(["resolve", "k", "--edit", "--keyspace", "docs"])
-            .env("VISUAL", editor)
-            .env("TMPDIR", cluster.dir());
-        run_to_completion(command, b"").await
+        let docs = docs.env("VISUAL", editor).env("TMPDIR", cluster.dir());
+        docs.run("resolve k --edit").await
     };
     for editor in ["true", "false"] {
         let refused = edit(editor).await;
@@ -155,7 +135,7 @@ async fn editors(cluster: &Cluster) {
     }
     let merged = edit("sed -i '/^[<=>]/d'").await;
     assert_eq!(merged.code, 0, "{merged:?}");
-    assert_eq!(run_in_docs(cluster, &["get", "k"]).await.text(), "one\ntwo");
+    assert_eq!(docs.expect(0, &["get", "k"]).await.text(), "one\ntwo");
     let drafts = std::fs::read_dir(cluster.dir()).unwrap();
     let drafts = drafts.filter(|entry| {
         let name = entry.as_ref().unwrap().file_name();
@@ -165,6 +145,7 @@ async fn editors(cluster: &Cluster) {
 }
 
 async fn transfers(cluster: &Cluster) {
+    let docs = cluster.keyspace("docs");
     let tree = cluster.dir().join("tree");
     std::fs::create_dir(&tree).unwrap();
     for number in 0..50 {
@@ -172,24 +153,26 @@ async fn transfers(cluster: &Cluster) {
     }
     let path = tree.to_str().unwrap();
     let import = ["import", path, "--prefix", "t/", "-o", "json"];
-    let first = run_in_docs(cluster, &import).await.json();
+    let first = docs.expect(0, &import).await.json();
     assert_eq!(
         (&first["written"], &first["failed"]),
         (&json!(50), &json!(0))
     );
-    let second = run_in_docs(cluster, &import).await.json();
+    let second = docs.expect(0, &import).await.json();
     assert_eq!(
         (&second["written"], &second["unchanged"]),
         (&json!(0), &json!(50))
     );
     let out = cluster.dir().join("out");
-    run_in_docs(cluster, &["export", "t/", "--to", out.to_str().unwrap()]).await;
+    docs.expect(0, &["export", "t/", "--to", out.to_str().unwrap()])
+        .await;
     assert_eq!(std::fs::read_dir(&out).unwrap().count(), 50);
     assert_eq!(std::fs::read(out.join("f7")).unwrap(), b"7");
 }
 
 /// Runs the load generator at eventual levels, with unary calls and with streams.
 async fn loads(cluster: &Cluster) {
+    let docs = cluster.keyspace("docs");
     let sizes = [
         "bench",
         "--keys",
@@ -203,7 +186,7 @@ async fn loads(cluster: &Cluster) {
         for (level, depth) in [("eventual:one", "1"), ("eventual:quorum", "8")] {
             let load = ["--workload", workload, "--level", level, "--depth", depth];
             let arguments = [&sizes[..], &load, &["-o", "json"]].concat();
-            let report = run_in_docs(cluster, &arguments).await.json();
+            let report = docs.expect(0, &arguments).await.json();
             assert!(report["ops"].as_u64().unwrap() > 0, "{report}");
             assert_eq!(
                 (&report["errors"], &report["level"]),
@@ -223,16 +206,17 @@ async fn counters_sets_and_maps_have_their_commands() {
     sets(&cluster).await;
     maps(&cluster).await;
     for policy in ["counter", "set", "map"] {
-        let refused = run_in_keyspace(&cluster, policy, 2, &["put", "k", "v"]).await;
+        let typed = cluster.keyspace(policy);
+        let refused = typed.expect(2, &["put", "k", "v"]).await;
         assert!(refused.stderr.contains(policy), "{refused:?}");
         assert!(refused.stderr.contains("quorate incr"), "{refused:?}");
         let to = cluster.dir().join("typed");
         let export = ["export", "--to", to.to_str().unwrap()];
-        let refused = run_in_keyspace(&cluster, policy, 2, &export).await;
+        let refused = typed.expect(2, &export).await;
         assert!(refused.stderr.contains(policy), "{refused:?}");
         assert!(!to.exists());
         if policy == "counter" {
-            run_in_keyspace(&cluster, policy, 0, &["incr", "left", "3"]).await;
+            typed.expect(0, &["incr", "left", "3"]).await;
         }
         check_export_round_trip(&cluster, policy).await;
     }
@@ -246,64 +230,82 @@ async fn counters_sets_and_maps_have_their_commands() {
 async fn check_export_round_trip(cluster: &Cluster, policy: &str) {
     let lines = cluster.dir().join(format!("{policy}.jsonl"));
     let lines = lines.to_str().unwrap();
-    run_in_keyspace(cluster, policy, 0, &["export", "--to", lines]).await;
+    cluster
+        .keyspace(policy)
+        .expect(0, &["export", "--to", lines])
+        .await;
     let copy = format!("{policy}-copy");
     create_keyspace(cluster, &copy, policy).await;
+    let target = cluster.keyspace(&copy);
     let import = ["import", lines, "-o", "json"];
-    let first = run_in_keyspace(cluster, &copy, 0, &import).await.json();
+    let first = target.expect(0, &import).await.json();
     assert!(first["written"].as_u64() > Some(0), "{first}");
-    let second = run_in_keyspace(cluster, &copy, 0, &import).await.json();
+    let second = target.expect(0, &import).await.json();
     assert_eq!(second["written"], 0, "{second}");
     let again = cluster.dir().join(format!("{copy}.jsonl"));
     let again = again.to_str().unwrap();
-    run_in_keyspace(cluster, &copy, 0, &["export", "--to", again]).await;
+    target.expect(0, &["export", "--to", again]).await;
     let read = |path: &str| std::fs::read_to_string(path).unwrap();
     assert_eq!(read(lines), read(again));
 }
 
 async fn counters(cluster: &Cluster) {
-    let run = async |arguments: &[&str]| run_in_keyspace(cluster, "counter", 0, arguments).await;
-    assert_eq!(run(&["incr", "n"]).await.text(), "1");
-    assert_eq!(run(&["incr", "n", "41"]).await.text(), "42");
-    let down = run(&["incr", "n", "-50", "-o", "json"]).await.json();
+    let typed = cluster.keyspace("counter");
+    assert_eq!(typed.expect(0, &["incr", "n"]).await.text(), "1");
+    assert_eq!(typed.expect(0, &["incr", "n", "41"]).await.text(), "42");
+    let down = typed
+        .expect(0, &["incr", "n", "-50", "-o", "json"])
+        .await
+        .json();
     assert_eq!((&down["key"], &down["counter"]), (&json!("n"), &json!(-8)));
     assert!(down["dot"].is_string(), "{down}");
-    assert_eq!(run(&["get", "n"]).await.stdout, b"-8\n");
-    assert_eq!(run(&["get", "n", "--raw"]).await.stdout, b"-8");
-    let got = run(&["get", "n", "-o", "json"]).await.json();
+    assert_eq!(typed.expect(0, &["get", "n"]).await.stdout, b"-8\n");
+    assert_eq!(typed.expect(0, &["get", "n", "--raw"]).await.stdout, b"-8");
+    let got = typed.expect(0, &["get", "n", "-o", "json"]).await.json();
     assert_eq!(got["counter"], -8, "{got}");
     let max = i64::MAX.to_string();
-    run(&["incr", "n", &max]).await;
-    run_in_keyspace(cluster, "counter", 1, &["incr", "n", "9"]).await;
-    run(&["delete", "n"]).await;
-    run_in_keyspace(cluster, "counter", 3, &["get", "n"]).await;
+    typed.expect(0, &["incr", "n", &max]).await;
+    typed.expect(1, &["incr", "n", "9"]).await;
+    typed.expect(0, &["delete", "n"]).await;
+    typed.expect(3, &["get", "n"]).await;
 }
 
 async fn sets(cluster: &Cluster) {
-    let run = async |arguments: &[&str]| run_in_keyspace(cluster, "set", 0, arguments).await;
-    run(&["set-add", "s", "red", "green", "blue"]).await;
-    assert_eq!(run(&["get", "s"]).await.text(), "blue\ngreen\nred");
-    let removed = run(&["set-remove", "s", "red", "absent", "-o", "json"]).await;
+    let typed = cluster.keyspace("set");
+    typed
+        .expect(0, &["set-add", "s", "red", "green", "blue"])
+        .await;
+    assert_eq!(
+        typed.expect(0, &["get", "s"]).await.text(),
+        "blue\ngreen\nred"
+    );
+    let removed = typed
+        .expect(0, &["set-remove", "s", "red", "absent", "-o", "json"])
+        .await;
     assert_eq!(removed.json()["set"], json!(["blue", "green"]));
     // A removal with an empty context removes nothing.
     let empty = cluster.dir().join("nothing-seen");
     std::fs::write(&empty, b"").unwrap();
     let context = empty.to_str().unwrap();
-    run(&["set-remove", "s", "blue", "--context", context]).await;
-    let got = run(&["get", "s", "-o", "json"]).await.json();
+    typed
+        .expect(0, &["set-remove", "s", "blue", "--context", context])
+        .await;
+    let got = typed.expect(0, &["get", "s", "-o", "json"]).await.json();
     assert_eq!(got["set"], json!(["blue", "green"]), "{got}");
 }
 
 async fn maps(cluster: &Cluster) {
-    let run = async |arguments: &[&str]| run_in_keyspace(cluster, "map", 0, arguments).await;
-    run(&["map-put", "ada", "name", "Ada"]).await;
-    run(&["map-put", "ada", "email", "ada@example.org"]).await;
-    let text = run(&["get", "ada"]).await.text();
+    let typed = cluster.keyspace("map");
+    typed.expect(0, &["map-put", "ada", "name", "Ada"]).await;
+    typed
+        .expect(0, &["map-put", "ada", "email", "ada@example.org"])
+        .await;
+    let text = typed.expect(0, &["get", "ada"]).await.text();
     assert_eq!(text, "email: ada@example.org\nname: Ada");
-    run(&["map-remove", "ada", "email"]).await;
-    let got = run(&["get", "ada", "-o", "json"]).await.json();
+    typed.expect(0, &["map-remove", "ada", "email"]).await;
+    let got = typed.expect(0, &["get", "ada", "-o", "json"]).await.json();
     assert_eq!(got["map"], json!({"name": {"value": "Ada"}}), "{got}");
-    let resolved = run(&["resolve", "ada"]).await.text();
+    let resolved = typed.expect(0, &["resolve", "ada"]).await.text();
     assert!(resolved.contains("merge automatically"), "{resolved}");
 }
 

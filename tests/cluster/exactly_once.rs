@@ -182,8 +182,7 @@ async fn kill_leaders(cluster: &mut Cluster, done: &AtomicU64, work: u64) {
     };
     for kill in 1..=KILLS {
         wait_for(work * kill / (KILLS + 1)).await;
-        let leader = cluster.leader().await;
-        cluster.node(leader).kill();
+        let leader = cluster.kill_leader().await;
         wait_for(done.load(Ordering::Relaxed) + OPERATIONS_WHILE_DOWN).await;
         cluster.node(leader).start();
     }

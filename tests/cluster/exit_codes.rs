@@ -28,9 +28,8 @@ async fn only_a_failure_after_a_write_exits_with_6() {
             .write(true)
             .open("/dev/full")
             .unwrap();
-        let mut command = cluster.command();
+        let mut command = cluster.command(arguments);
         command
-            .args(arguments)
             .current_dir(cluster.dir())
             .stdout(full)
             .stderr(std::process::Stdio::piped());

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use quorate_client::{Client, ClientOptions};
 use tokio::task::JoinHandle;
 
-use crate::harness::{Cluster, READY_TIMEOUT, count_from_env, wait_until};
+use crate::harness::{Cluster, Node, READY_TIMEOUT, count_from_env, wait_until};
 
 const DEFAULT_ROUNDS: usize = 5;
 /// The target is 2.5 s. The margin allows for slow test machines.
@@ -66,7 +66,7 @@ impl PutLoop {
     }
 }
 
-fn report(label: &str, gaps: &mut [Duration]) -> Duration {
+fn report(label: &str, mut gaps: Vec<Duration>) -> Duration {
     gaps.sort_unstable();
     let (median, worst) = (gaps[gaps.len() / 2], gaps[gaps.len() - 1]);
     eprintln!("{label}: median {median:.0?}, worst {worst:.0?} of {gaps:.0?}");
@@ -76,10 +76,7 @@ fn report(label: &str, gaps: &mut [Duration]) -> Duration {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_put_fails_when_the_leader_is_stopped_or_killed() {
     let mut cluster = Cluster::start(3).await;
-    let puts = PutLoop::start(cluster.client_with(ClientOptions {
-        timeout: READY_TIMEOUT,
-        ..ClientOptions::default()
-    }));
+    let puts = PutLoop::start(cluster.persistent_client());
     puts.wait_for_progress().await;
     let leader = cluster.leader().await;
     let status = cluster.node(leader).terminate().await;
@@ -87,8 +84,7 @@ async fn no_put_fails_when_the_leader_is_stopped_or_killed() {
     puts.wait_for_progress().await;
     cluster.node(leader).start();
     cluster.ready().await;
-    let leader = cluster.leader().await;
-    cluster.node(leader).kill();
+    cluster.kill_leader().await;
     puts.wait_for_progress().await;
     let (_, failures) = puts.finish().await;
     assert!(failures.is_empty(), "{failures:?}");
@@ -98,35 +94,20 @@ async fn no_put_fails_when_the_leader_is_stopped_or_killed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "timing"]
 async fn puts_resume_after_leader_is_killed() {
-    let mut cluster = Cluster::start(3).await;
-    let mut gaps = Vec::new();
-    for _ in 0..count_from_env("QUORATE_FAIL_OVERS", DEFAULT_ROUNDS) {
-        let leader = cluster.leader().await;
-        let puts = PutLoop::start(cluster.client());
-        puts.wait_for_progress().await;
-        cluster.node(leader).kill();
-        puts.wait_for_progress().await;
-        let (gap, failures) = puts.finish().await;
-        assert!(failures.is_empty(), "{failures:?}");
-        gaps.push(gap);
-        cluster.node(leader).start();
-        cluster.ready().await;
-    }
-    let worst = report("kill -9 of the leader, longest gap", &mut gaps);
+    let gaps = measure_gaps(ClientOptions::default(), async |leader| leader.kill()).await;
+    let worst = report("kill -9 of the leader, longest gap", gaps);
     assert!(worst <= KILLED_GAP_MAX, "{worst:?}");
 }
 
-async fn stop_leaders(options: ClientOptions, label: &str) {
+/// Ends one leader after another during puts, none of which may fail. Returns the longest gap of each round.
+async fn measure_gaps(options: ClientOptions, end: impl AsyncFn(&mut Node)) -> Vec<Duration> {
     let mut cluster = Cluster::start(3).await;
     let mut gaps = Vec::new();
     for _ in 0..count_from_env("QUORATE_FAIL_OVERS", DEFAULT_ROUNDS) {
         let leader = cluster.leader().await;
         let puts = PutLoop::start(cluster.client_with(options.clone()));
         puts.wait_for_progress().await;
-        let started = Instant::now();
-        let status = cluster.node(leader).terminate().await;
-        eprintln!("node {leader} stopped in {:.0?}", started.elapsed());
-        assert!(status.success(), "{status}");
+        end(cluster.node(leader)).await;
         puts.wait_for_progress().await;
         let (gap, failures) = puts.finish().await;
         assert!(failures.is_empty(), "{failures:?}");
@@ -134,7 +115,17 @@ async fn stop_leaders(options: ClientOptions, label: &str) {
         cluster.node(leader).start();
         cluster.ready().await;
     }
-    let worst = report(label, &mut gaps);
+    gaps
+}
+
+async fn stop_leaders(options: ClientOptions, label: &str) {
+    let stop = async |leader: &mut Node| {
+        let started = Instant::now();
+        let status = leader.terminate().await;
+        eprintln!("node {} stopped in {:.0?}", leader.id, started.elapsed());
+        assert!(status.success(), "{status}");
+    };
+    let worst = report(label, measure_gaps(options, stop).await);
     assert!(worst <= STOPPED_GAP_MAX, "{worst:?}");
 }
 

@@ -17,13 +17,8 @@ use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 
 fn start(cluster: &Cluster, arguments: &[&str]) -> Child {
-    let mut command = cluster.command();
-    command
-        .args(["feed", "--resolved", "200ms"])
-        .args(arguments)
-        .kill_on_drop(true)
-        .spawn()
-        .unwrap()
+    let mut command = cluster.command("feed --resolved 200ms");
+    command.args(arguments).spawn().unwrap()
 }
 
 /// Parses the complete lines of a file.
@@ -199,9 +194,8 @@ async fn https_feed_sends_credentials_and_never_prints_them() {
     let to = format!("https://shop:secret%2F1@{address}/secret?key=secret");
     let (ca, headers) = (cluster.dir().join("ca"), cluster.dir().join("headers"));
     let start = || {
-        let mut command = cluster.command();
-        command.args(["feed", "--to", &to, "--to-ca-file"]).arg(&ca);
-        command.arg("--to-header-file").arg(&headers);
+        let mut command = cluster.command(&["feed", "--to", &to, "--to-ca-file"]);
+        command.arg(&ca).arg("--to-header-file").arg(&headers);
         command.stderr(Stdio::piped()).spawn().unwrap()
     };
     let error_of = async |feed: Child| {

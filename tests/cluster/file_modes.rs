@@ -37,8 +37,8 @@ fn expose(dir: &Path) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stored_data_is_private_to_its_owner() {
     let mut cluster = Cluster::start_with(1, &["--audit=writes".to_owned()]).await;
-    cluster.expect_line(0, "upgrade finish").await;
-    cluster.expect_line(0, "put app/a secret").await;
+    cluster.expect(0, "upgrade finish").await;
+    cluster.expect(0, "put app/a secret").await;
     let dir = cluster.dir().join("node-1");
     for part in ["log", "engine", "audit", "catalog.copy"] {
         let mut entries = WalkDir::new(dir.join(part)).into_iter().map(Result::unwrap);
@@ -57,7 +57,7 @@ async fn stored_data_is_private_to_its_owner() {
     fs::create_dir(&out).unwrap();
     fs::write(out.join("notes"), "").unwrap();
     let to = out.display();
-    cluster.expect_line(0, &format!("backup create {to}")).await;
+    cluster.expect(0, &format!("backup create {to}")).await;
     expose(&out);
     for line in [
         format!("backup create {to}"),
@@ -65,7 +65,7 @@ async fn stored_data_is_private_to_its_owner() {
         format!("export app/ --to {to}/keys"),
         format!("config export app {to}/app.json"),
     ] {
-        cluster.expect_line(0, &line).await;
+        cluster.expect(0, &line).await;
         assert_eq!(exposed_files(&out), [out.join("notes")], "{line}");
     }
 }

@@ -104,9 +104,7 @@ async fn client_evaluates_flags_locally() {
     })
     .await;
 
-    for id in cluster.ids() {
-        cluster.node(id).kill();
-    }
+    cluster.kill_all();
     assert!(!flags.boolean("new", true, &empty_context));
     drop(flags);
     // A new client uses the cached copy. One without a cache has no flags and reports an error.

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use futures::{StreamExt, TryStreamExt};
 use quorate_client::Client;
 
-use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
+use crate::harness::{Cluster, READY_TIMEOUT, wait_for_port, wait_until};
+use crate::http::{fetch, wait_for_response};
 
 const STOPPED_FOR: Duration = Duration::from_secs(5);
 const WARM_UP_FOR: Duration = Duration::from_secs(3);
@@ -54,22 +55,9 @@ async fn follower_catches_up_after_long_downtime() {
     let committed = applied_index(&cluster, leader).await;
     cluster.node(lagging).start();
     let http = cluster.node(lagging).http;
-    wait_until(
-        "the follower to report that it has caught up",
-        READY_TIMEOUT,
-        async || {
-            let probe = "GET /readyz?caught-up HTTP/1.1\r\nhost: node";
-            std::net::TcpStream::connect(http).is_ok()
-                && crate::console::http_request(http, probe)
-                    .await
-                    .starts_with("HTTP/1.1 200")
-        },
-    )
-    .await;
-    let local_ranges =
-        crate::console::http_request(http, "GET /debug/ranges HTTP/1.1\r\nhost: node").await;
-    let local_ranges: serde_json::Value =
-        serde_json::from_str(local_ranges.split_once("\r\n\r\n").unwrap().1).unwrap();
+    wait_for_port(http).await;
+    wait_for_response(http, "GET /readyz?caught-up", "HTTP/1.1 200").await;
+    let local_ranges = fetch(http, "GET /debug/ranges", &[]).await.json();
     let mut ranges = local_ranges["ranges"].as_array().unwrap().iter();
     assert!(
         ranges.any(|range| range["applied"].as_u64() >= Some(committed)),

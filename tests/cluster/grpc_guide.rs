@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use crate::harness::{BINARY, Cluster, clean_command, run_to_completion};
+use crate::cli::{BINARY, Cli, run_to_completion};
+use crate::harness::Cluster;
 use crate::tools::require;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -29,7 +30,7 @@ async fn check_script(script: &str) {
     assert!(!expected.is_empty());
     let script =
         format!("quorate() {{ \"$0\" \"$@\"; }}\n{script}").replace("127.0.0.1:7450", &endpoint);
-    let mut bash = clean_command("bash");
+    let mut bash = Cli::default().program("bash");
     bash.args(["-euc", &script, BINARY])
         .env("QUORATE_ENDPOINTS", endpoint)
         .env("ROOT", ROOT)

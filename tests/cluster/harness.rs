@@ -1,26 +1,26 @@
 //! Test harness: a cluster of server processes in a temporary directory, with helpers to kill, stop,
 //! restart and query them. The checks themselves belong in the tests.
 
-use std::fs::File;
+use std::fmt::Debug;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, ClientOptions, TlsOptions};
+use quorate_client::{Client, ClientOptions, ReadOptions, TlsOptions, WriteOptions};
 use quorate_lab::ports::free_block;
+use quorate_lab::process::Process;
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
 use tempfile::TempDir;
+use tokio::net::TcpStream;
+use tokio::process::Command;
 
-/// The program under test.
-pub const BINARY: &str = env!("CARGO_BIN_EXE_quorate");
+use crate::cli::{Arguments, BINARY, Cli, CommandOutput};
+
 /// Maximum time for a cluster to become ready.
 pub const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time for a node to exit after it is signalled.
-const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum time for a CLI command.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Bytes of each server log that a failed test shows.
 const LOG_TAIL_BYTES: usize = 6000;
@@ -43,36 +43,7 @@ pub struct Node {
     log: PathBuf,
     arguments: Vec<String>,
     fault: Option<&'static str>,
-    child: Option<Child>,
-}
-
-/// The exit code and output of a command.
-#[derive(Debug)]
-pub struct CommandOutput {
-    pub code: i32,
-    pub stdout: Vec<u8>,
-    pub stderr: String,
-}
-
-impl CommandOutput {
-    /// Standard output without the last newline.
-    pub fn text(&self) -> String {
-        let text = String::from_utf8(self.stdout.clone()).unwrap();
-        text.trim_end_matches('\n').to_owned()
-    }
-
-    /// Standard output as one JSON value.
-    pub fn json(&self) -> Value {
-        serde_json::from_slice(&self.stdout).unwrap_or_else(|e| panic!("{e}: {self:?}"))
-    }
-
-    /// Parses standard output as one JSON value per line.
-    pub fn lines(&self) -> Vec<Value> {
-        self.text()
-            .lines()
-            .map(|line| serde_json::from_str(line).unwrap())
-            .collect()
-    }
+    process: Option<Process>,
 }
 
 /// Returns an address with a free port that no other test will get.
@@ -84,12 +55,11 @@ impl Cluster {
     /// Starts a cluster and waits until it serves linearizable puts. Other tests may run their own clusters
     /// at the same time. Splits the default keyspace at the space-separated keys in `QUORATE_TEST_SPLITS`.
     pub async fn start(nodes: u64) -> Cluster {
-        let cluster = Cluster::launch(nodes);
-        cluster.ready().await;
+        let cluster = Cluster::start_with(nodes, &[]).await;
         if let Ok(keys) = std::env::var("QUORATE_TEST_SPLITS") {
-            cluster.expect_line(0, "upgrade finish").await;
+            cluster.expect(0, "upgrade finish").await;
             for key in keys.split_whitespace() {
-                cluster.expect_line(0, &format!("range split {key}")).await;
+                cluster.expect(0, &format!("range split {key}")).await;
             }
         }
         cluster
@@ -99,70 +69,55 @@ impl Cluster {
     /// `planted-faults`.
     #[cfg(feature = "planted-faults")]
     pub async fn start_with_fault(nodes: u64, fault: &'static str) -> Cluster {
-        let cluster = Cluster::launch_with(nodes, Some(fault));
-        cluster.ready().await;
-        cluster
+        let mut cluster = Cluster::empty();
+        cluster.fault = Some(fault);
+        cluster.bootstrap(nodes, |_| Vec::new()).await
     }
 
-    /// Starts a cluster without waiting for it to become ready.
-    pub fn launch(nodes: u64) -> Cluster {
-        Cluster::launch_with(nodes, None)
+    /// Creates a cluster without nodes.
+    pub fn empty() -> Cluster {
+        Cluster {
+            nodes: Vec::new(),
+            dir: tempfile::tempdir().unwrap(),
+            fault: None,
+            certs: None,
+        }
     }
 
     /// Starts a second cluster for the same test, and waits until it serves.
     pub async fn start_another(&self, nodes: u64) -> Cluster {
-        let cluster = Cluster::launch_with(nodes, None);
-        cluster.ready().await;
-        cluster
-    }
-
-    fn launch_with(nodes: u64, fault: Option<&'static str>) -> Cluster {
-        let dir = tempfile::tempdir().unwrap();
-        let addresses: Vec<(u64, SocketAddr)> =
-            (1..=nodes).map(|id| (id, free_address())).collect();
-        let mut cluster = Cluster {
-            nodes: Vec::new(),
-            dir,
-            fault,
-            certs: None,
-        };
-        cluster.bootstrap(&addresses, |_| Vec::new());
-        cluster
+        Cluster::start_with(nodes, &[]).await
     }
 
     /// Starts a cluster with TLS and waits until it serves. The callback writes certificates to the given
     /// directory, for the node with the given ID or, if the ID is 0, for the clients.
     pub async fn start_secure(nodes: u64, write_certs: impl Fn(u64, &Path)) -> Cluster {
-        let mut cluster = Cluster::launch_with(0, None);
+        let mut cluster = Cluster::empty();
         let dir = |id| cluster.dir.path().join(format!("certs-{id}"));
         (0..=nodes).for_each(|id| write_certs(id, &dir(id)));
         let certs: Vec<PathBuf> = (0..=nodes).map(dir).collect();
         cluster.certs = Some(certs[0].clone());
-        let addresses: Vec<(u64, SocketAddr)> =
-            (1..=nodes).map(|id| (id, free_address())).collect();
-        cluster.bootstrap(&addresses, |id| {
-            let certs = &certs[usize::try_from(id).unwrap()];
-            vec![format!("--certs-dir={}", certs.display())]
-        });
-        cluster.ready().await;
-        cluster
+        let certs_of = |id| vec![format!("--certs-dir={}", certs[id as usize].display())];
+        cluster.bootstrap(nodes, certs_of).await
     }
 
     /// Like `start`, with extra arguments for each node.
     pub async fn start_with(nodes: u64, extra_args: &[String]) -> Cluster {
-        let mut cluster = Cluster::launch_with(0, None);
-        let addresses = Vec::from_iter((1..=nodes).map(|id| (id, free_address())));
-        cluster.bootstrap(&addresses, |_| extra_args.to_vec());
-        cluster.ready().await;
-        cluster
+        Cluster::empty()
+            .bootstrap(nodes, |_| extra_args.to_vec())
+            .await
     }
 
-    fn bootstrap(&mut self, nodes: &[(u64, SocketAddr)], extra_args: impl Fn(u64) -> Vec<String>) {
-        for (id, listen) in nodes {
+    /// Starts the initial members, each with its own extra arguments, and waits until they serve.
+    pub async fn bootstrap(mut self, nodes: u64, extra_args: impl Fn(u64) -> Vec<String>) -> Self {
+        let nodes = Vec::from_iter((1..=nodes).map(|id| (id, free_address())));
+        for (id, listen) in &nodes {
             let peers = nodes.iter().filter(|(peer, _)| peer != id);
             let peers = peers.map(|(peer, address)| format!("--peer={peer}={address}"));
             self.add(*id, *listen, peers.chain(extra_args(*id)).collect());
         }
+        self.ready().await;
+        self
     }
 
     /// Starts another node, with these arguments in addition to its ID, directory and addresses.
@@ -187,7 +142,7 @@ impl Cluster {
             log,
             arguments,
             fault: self.fault,
-            child: None,
+            process: None,
         };
         node.start();
         self.nodes.push(node);
@@ -261,6 +216,24 @@ impl Cluster {
         })
     }
 
+    /// Returns a client for all nodes that prefers the one at this index.
+    pub fn client_preferring(&self, index: usize) -> Client {
+        let mut endpoints = self.endpoints();
+        endpoints.rotate_left(index % self.nodes.len());
+        self.connect(ClientOptions {
+            endpoints,
+            ..ClientOptions::default()
+        })
+    }
+
+    /// Returns a client for all nodes that retries for as long as a cluster may take to recover.
+    pub fn persistent_client(&self) -> Client {
+        self.client_with(ClientOptions {
+            timeout: READY_TIMEOUT,
+            ..ClientOptions::default()
+        })
+    }
+
     fn connect(&self, options: ClientOptions) -> Client {
         let client = match self.certs.clone() {
             Some(dir) => Client::connect_with_tls(options, TlsOptions::new(dir)),
@@ -313,54 +286,94 @@ impl Cluster {
     /// The leader of the default keyspace's range, and its term.
     pub async fn leader_and_term(&self) -> (u64, u64) {
         let client = self.client();
-        let mut found = (0, 0);
-        wait_until("a leader", READY_TIMEOUT, async || {
-            let Ok(ranges) = client.admin().ranges("default", false).await else {
-                return false;
-            };
-            let is_leader = |replica: &&quorate_proto::v1::ReplicaStatus| replica.role == "leader";
-            let leader = ranges.first().and_then(|range| {
-                let leaders: Vec<_> = range.replicas.iter().filter(is_leader).collect();
-                let [leader] = leaders[..] else { return None };
-                (leader.node == range.leader).then_some((leader.node, leader.term))
-            });
-            found = leader.unwrap_or_default();
-            leader.is_some()
+        retry("a leader", READY_TIMEOUT, async || {
+            let ranges = client.admin().ranges("default", false).await;
+            let range = ranges.ok().and_then(|it| it.into_iter().next());
+            let range = range.unwrap_or_default();
+            match Vec::from_iter(range.replicas.iter().filter(|it| it.role == "leader"))[..] {
+                [leader] if leader.node == range.leader => Ok((leader.node, leader.term)),
+                _ => Err(range),
+            }
+        })
+        .await
+    }
+
+    /// Kills the leader of the default keyspace's range, and returns its ID.
+    pub async fn kill_leader(&mut self) -> u64 {
+        let leader = self.leader().await;
+        self.node(leader).kill();
+        leader
+    }
+
+    /// Kills all nodes.
+    pub fn kill_all(&mut self) {
+        self.nodes.iter_mut().for_each(Node::kill);
+    }
+
+    /// Sends a signal by name to all nodes.
+    pub fn signal_all(&self, name: &str) {
+        self.nodes.iter().for_each(|node| node.signal(name));
+    }
+
+    /// Waits until the tail of a node's log contains a text.
+    pub async fn wait_for_log(&mut self, id: u64, text: &str) {
+        let is_logged = async || self.node(id).log_tail().contains(text);
+        wait_until(text, READY_TIMEOUT, is_logged).await;
+    }
+
+    /// The shell of a client of this cluster. The next methods are short for those of [`Cli`].
+    pub fn cli(&self) -> Cli {
+        let cli = Cli::default().env("QUORATE_ENDPOINTS", self.endpoints().join(","));
+        match &self.certs {
+            Some(dir) => cli.env("QUORATE_CERTS_DIR", dir),
+            None => cli,
+        }
+    }
+
+    pub fn keyspace(&self, name: &str) -> Cli {
+        self.cli().keyspace(name)
+    }
+
+    pub fn command(&self, arguments: &(impl Arguments + ?Sized)) -> Command {
+        self.cli().command(arguments)
+    }
+
+    pub async fn run(&self, arguments: &(impl Arguments + ?Sized)) -> CommandOutput {
+        self.cli().run(arguments).await
+    }
+
+    pub async fn run_with_stdin(
+        &self,
+        arguments: &(impl Arguments + ?Sized),
+        stdin: &[u8],
+    ) -> CommandOutput {
+        self.cli().run_with_stdin(arguments, stdin).await
+    }
+
+    pub async fn expect(&self, code: i32, arguments: &(impl Arguments + ?Sized)) -> CommandOutput {
+        self.cli().expect(code, arguments).await
+    }
+
+    pub async fn expect_stderr(
+        &self,
+        code: i32,
+        arguments: &(impl Arguments + ?Sized),
+        text: &str,
+    ) -> CommandOutput {
+        self.cli().expect_stderr(code, arguments, text).await
+    }
+
+    pub async fn run_all(&self, lines: &[&str]) {
+        self.cli().run_all(lines).await;
+    }
+
+    /// Repeats a command until it succeeds.
+    pub async fn wait_for_success(&self, arguments: &(impl Arguments + ?Sized)) {
+        retry(&arguments.words().join(" "), READY_TIMEOUT, async || {
+            let output = self.run(arguments).await;
+            (output.code == 0).then_some(()).ok_or(output)
         })
         .await;
-        found
-    }
-
-    /// Runs a command against this cluster.
-    pub async fn run(&self, arguments: &[&str]) -> CommandOutput {
-        self.run_with_stdin(arguments, b"").await
-    }
-
-    /// Like `run`, and asserts the exit code.
-    pub async fn expect(&self, code: i32, arguments: &[&str]) -> CommandOutput {
-        let output = self.run(arguments).await;
-        assert_eq!(output.code, code, "{arguments:?}: {output:?}");
-        output
-    }
-
-    /// Like `expect`, with the arguments given as one space-separated line.
-    pub async fn expect_line(&self, code: i32, line: &str) -> CommandOutput {
-        self.expect(code, &Vec::from_iter(line.split(' '))).await
-    }
-
-    /// Runs a command with bytes on its standard input.
-    pub async fn run_with_stdin(&self, arguments: &[&str], stdin: &[u8]) -> CommandOutput {
-        let mut command = self.command();
-        command.args(arguments);
-        run_to_completion(command, stdin).await
-    }
-
-    /// Returns a command configured with this cluster's endpoints and no arguments.
-    pub fn command(&self) -> tokio::process::Command {
-        let mut command = quorate_command();
-        command.env("QUORATE_ENDPOINTS", self.endpoints().join(","));
-        command.envs(self.certs.iter().map(|dir| ("QUORATE_CERTS_DIR", dir)));
-        command
     }
 }
 
@@ -384,12 +397,9 @@ impl Node {
 
     /// Like `start`, with the fallbacks for other systems than Linux.
     pub fn start_portable(&mut self) {
-        let mut env = Command::new("env");
-        env.args([
-            &format!("{}=1", quorate_platform::PORTABLE_VARIABLE),
-            BINARY,
-        ]);
-        self.spawn(env);
+        let mut command = Command::new(BINARY);
+        command.env(quorate_platform::PORTABLE_VARIABLE, "1");
+        self.spawn(command);
     }
 
     /// Like `start`, with these limits of open files.
@@ -401,34 +411,30 @@ impl Node {
     }
 
     fn spawn(&mut self, mut command: Command) {
-        assert!(self.child.is_none(), "node {} is already running", self.id);
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(&self.log)
-            .unwrap();
+        assert!(!self.is_running(), "node {} is already running", self.id);
         command.envs(self.fault.map(|fault| ("QUORATE_PLANT", fault)));
-        command
-            .args(&self.arguments)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().unwrap())
-            .stderr(log);
-        self.child = Some(command.spawn().unwrap());
+        self.process = Some(Process::start(command.args(&self.arguments), &self.log).unwrap());
+    }
+
+    /// Kills the process if it is running, and starts it again.
+    pub fn restart(&mut self) {
+        self.kill();
+        self.start();
     }
 
     pub fn is_running(&self) -> bool {
-        self.child.is_some()
+        self.process.is_some()
     }
 
     /// The exit status or, on Linux, what each thread waits for. Tells a crash from a deadlock.
     fn process_state(&mut self) -> String {
-        let Some(child) = &mut self.child else {
+        let Some(process) = &mut self.process else {
             return "stopped by the test".to_owned();
         };
-        if let Ok(Some(status)) = child.try_wait() {
+        if let Ok(Some(status)) = process.try_wait() {
             return status.to_string();
         }
-        let threads = std::fs::read_dir(format!("/proc/{}/task", child.id()))
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid()))
             .into_iter()
             .flatten()
             .flatten();
@@ -443,15 +449,16 @@ impl Node {
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("the node is not running").id()
+        self.process
+            .as_ref()
+            .and_then(Process::id)
+            .expect("the node is not running")
     }
 
     /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            // It may have exited already.
-            let _ = child.kill();
-            child.wait().unwrap();
+        if let Some(mut process) = self.process.take() {
+            process.reap(Duration::ZERO);
         }
     }
 
@@ -463,23 +470,11 @@ impl Node {
     /// Sends SIGTERM and waits for the process to exit.
     pub async fn terminate(&mut self) -> ExitStatus {
         self.signal("TERM");
-        self.wait_for_exit().await
-    }
-
-    /// Waits for the process to exit.
-    pub async fn wait_for_exit(&mut self) -> ExitStatus {
-        let mut child = self.child.take().expect("the node is not running");
-        let deadline = Instant::now() + STOP_TIMEOUT;
-        loop {
-            if let Some(status) = child.try_wait().unwrap() {
-                return status;
-            }
-            if Instant::now() > deadline {
-                self.child = Some(child);
-                panic!("node {} did not stop: {}", self.id, self.log_tail());
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        let status = self.process.as_mut().unwrap().wait(STOP_TIMEOUT).await;
+        let status =
+            status.unwrap_or_else(|| panic!("node {} did not stop: {}", self.id, self.log_tail()));
+        self.process = None;
+        status
     }
 
     /// Sets the log file for the next start, and returns the previous one.
@@ -520,56 +515,8 @@ pub fn signal(pid: u32, name: &str) {
         "TERM" => Signal::TERM,
         _ => panic!("unknown signal {name}"),
     };
-    kill_process(process_id(pid), signal)
+    kill_process(Pid::from_raw(pid.try_into().unwrap()).unwrap(), signal)
         .unwrap_or_else(|error| panic!("failed to send SIG{name} to {pid}: {error}"));
-}
-
-/// Converts the ID of a child process for `rustix`.
-pub fn process_id(pid: u32) -> Pid {
-    Pid::from_raw(pid.try_into().unwrap()).unwrap()
-}
-
-/// Returns a `quorate` command that inherits no settings from the test's environment.
-pub fn quorate_command() -> tokio::process::Command {
-    clean_command(BINARY)
-}
-
-/// Returns a command that inherits no `QUORATE_*` variables and is killed when dropped.
-pub fn clean_command(quorate_command: &str) -> tokio::process::Command {
-    let mut command = tokio::process::Command::new(quorate_command);
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("QUORATE_") {
-            command.env_remove(name);
-        }
-    }
-    command.kill_on_drop(true);
-    command
-}
-
-/// Runs a command to completion.
-pub async fn run_to_completion(
-    mut command: tokio::process::Command,
-    stdin: &[u8],
-) -> CommandOutput {
-    use tokio::io::AsyncWriteExt;
-    command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let mut child = command.spawn().unwrap();
-    let mut pipe = child.stdin.take().unwrap();
-    // A command that fails early does not read its input.
-    let _ = pipe.write_all(stdin).await;
-    drop(pipe);
-    let output = tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output()).await;
-    let output = output
-        .unwrap_or_else(|_| panic!("{command:?} timed out"))
-        .unwrap();
-    CommandOutput {
-        code: output.status.code().unwrap_or(-1),
-        stdout: output.stdout,
-        stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
-    }
 }
 
 /// Polls until the condition is true. Panics with the description on timeout.
@@ -585,6 +532,47 @@ pub async fn wait_until(
             "waited {timeout:?} for {description}"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Repeats an attempt until it succeeds. Panics with the last error on timeout, even if an attempt hangs.
+pub async fn retry<T, E: Debug>(
+    description: &str,
+    timeout: Duration,
+    mut attempt: impl AsyncFnMut() -> Result<T, E>,
+) -> T {
+    let mut last_error = None;
+    let attempts = tokio::time::timeout(timeout, async {
+        loop {
+            match attempt().await {
+                Ok(value) => return value,
+                Err(error) => last_error = Some(error),
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    });
+    let result = attempts.await;
+    result.unwrap_or_else(|_| panic!("waited {timeout:?} for {description}: {last_error:?}"))
+}
+
+/// Waits until a process that has just been started listens on a port.
+pub async fn wait_for_port(address: SocketAddr) {
+    retry("the port", READY_TIMEOUT, || TcpStream::connect(address)).await;
+}
+
+/// The options of a read at a level or ladder.
+pub fn read_at(level: &str) -> ReadOptions {
+    ReadOptions {
+        ladder: Some(level.parse().unwrap()),
+        ..ReadOptions::default()
+    }
+}
+
+/// The options of a write at a level or ladder.
+pub fn write_at(level: &str) -> WriteOptions {
+    WriteOptions {
+        ladder: Some(level.parse().unwrap()),
+        ..WriteOptions::default()
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tonic::Code;
 use tonic_types::StatusExt;
 
-use crate::harness::Cluster;
+use crate::harness::{Cluster, retry};
 
 const CONNECTIONS_MAX: usize = ConnectionLimits::GRPC.clients;
 /// More than a node's connection limit.
@@ -74,10 +74,7 @@ async fn node_survives_garbage_partial_requests_and_idle_connections() {
     );
     // Idle connections are evicted in favour of active ones.
     let client = cluster.client();
-    let deadline = Instant::now() + TIMEOUT;
-    while let Err(error) = client.put("k", "v").await {
-        assert!(Instant::now() < deadline, "{error}");
-    }
+    retry("a put", TIMEOUT, || client.put("k", "v")).await;
     cluster.expect(0, &["put", "k", "v"]).await;
     cluster.expect(0, &["get", "k"]).await;
     let after = cluster.node(1).resident_kib();

@@ -1,13 +1,14 @@
 //! Importing and then exporting a directory tree reproduces it byte for byte.
 
-use std::collections::BTreeMap;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use crate::harness::{Cluster, CommandOutput, run_to_completion, wait_until};
+use crate::cli::CommandOutput;
+use crate::files::{read_tree, write};
+use crate::harness::{Cluster, read_at, signal, wait_until};
 
 /// Number of files in the generated tree. Set `QUORATE_TREE=PATH` to use an existing tree instead.
 const FILES: usize = 400;
@@ -25,33 +26,16 @@ fn build_tree(dir: &Path) {
             let line = format!("setting = {number}\n");
             Vec::from_iter(line.bytes().cycle().take(size))
         };
-        write(&dir.join(path), &bytes);
+        write(dir, path, bytes);
     }
-    write(&dir.join("with space/a file"), b"spaces");
-    write(&dir.join("ünïcödé/日本語.conf"), "größe=1".as_bytes());
-    write(&dir.join(OsStr::from_bytes(b"not-\xff\xfe-text")), b"bytes");
-    write(&dir.join("empty"), b"");
-    write(&dir.join("new\nline\tand \"quotes\" 'too'"), b"names");
-    write(&dir.join("large"), &vec![7; LARGE_FILE_BYTES]);
-    write(&dir.join("binary"), &(0..=255).collect::<Vec<u8>>());
+    write(dir, "with space/a file", b"spaces");
+    write(dir, "ünïcödé/日本語.conf", "größe=1".as_bytes());
+    write(dir, OsStr::from_bytes(b"not-\xff\xfe-text"), b"bytes");
+    write(dir, "empty", b"");
+    write(dir, "new\nline\tand \"quotes\" 'too'", b"names");
+    write(dir, "large", vec![7; LARGE_FILE_BYTES]);
+    write(dir, "binary", (0..=255).collect::<Vec<u8>>());
     std::os::unix::fs::symlink("empty", dir.join("link")).unwrap();
-}
-
-fn write(path: &Path, bytes: &[u8]) {
-    std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-    std::fs::write(path, bytes).unwrap();
-}
-
-/// Reads all regular files under a directory.
-fn read_tree(dir: &Path) -> BTreeMap<OsString, Vec<u8>> {
-    let files = walkdir::WalkDir::new(dir).into_iter().map(Result::unwrap);
-    let files = files.filter(|entry| entry.file_type().is_file());
-    files
-        .map(|entry| {
-            let name = entry.path().strip_prefix(dir).unwrap().into();
-            (name, std::fs::read(entry.path()).unwrap())
-        })
-        .collect()
 }
 
 fn assert_equal(one: &Path, other: &Path) {
@@ -131,24 +115,25 @@ async fn json_lines_preserve_siblings_and_ttls() {
     for mode in ["mixed", "eventual"] {
         let create = ["keyspace", "create", mode, "--mode", mode];
         cluster.expect(0, &create).await;
-        let run = async |code, arguments: &[&str]| {
-            let all = [arguments, &["--keyspace", mode]].concat();
-            cluster.expect(code, &all).await
-        };
+        let keyspace = cluster.keyspace(mode);
         let level = ["--level", "eventual:quorum"];
         let empty_context = cluster.dir().join("unseen");
         let context_args = ["--context", empty_context.to_str().unwrap()];
         for (value, flags) in [("one", &["--ttl", "1h"][..]), ("two", &[]), ("three", &[])] {
             std::fs::write(&empty_context, b"").unwrap();
             let put = [&["put", "s", value], &level[..], &context_args, flags].concat();
-            run(0, &put).await;
+            keyspace.expect(0, &put).await;
         }
-        run(0, &["put", "short", "v", "--ttl", "10s"]).await;
-        run(0, &["put", "long", "v", "--ttl", "1h"]).await;
-        run(0, &["put", "plain", "v"]).await;
+        keyspace
+            .expect(0, &["put", "short", "v", "--ttl", "10s"])
+            .await;
+        keyspace
+            .expect(0, &["put", "long", "v", "--ttl", "1h"])
+            .await;
+        keyspace.expect(0, &["put", "plain", "v"]).await;
         let read_values = async || {
             let get = [&["get", "s", "-o", "json"], &level[..]].concat();
-            let got = run(0, &get).await.json();
+            let got = keyspace.expect(0, &get).await.json();
             let one = |read_values: &serde_json::Value| {
                 let value = read_values["value"].as_str().unwrap().to_owned();
                 (value, read_values.get("expires_at").is_some())
@@ -166,32 +151,49 @@ async fn json_lines_preserve_siblings_and_ttls() {
         // Wait for the log to absorb the eventual writes.
         wait_until("all values", Duration::from_secs(20), async || {
             let _ = std::fs::remove_file(lines);
-            run(0, &["export", "--to", lines]).await;
+            keyspace.expect(0, &["export", "--to", lines]).await;
             let text = std::fs::read_to_string(lines).unwrap();
             ["one", "two", "three"]
                 .iter()
                 .all(|value| text.contains(value))
         })
         .await;
-        run(0, &["delete", "s", "long", "plain"]).await;
+        keyspace.expect(0, &["delete", "s", "long", "plain"]).await;
         wait_until(
             "the short TTL to expire",
             Duration::from_secs(20),
-            async || run(0, &["import", lines, "-o", "json"]).await.json()["skipped"] == 1,
+            async || {
+                keyspace
+                    .expect(0, &["import", lines, "-o", "json"])
+                    .await
+                    .json()["skipped"]
+                    == 1
+            },
         )
         .await;
         assert_eq!(read_values().await, values);
-        let again = run(0, &["import", lines, "-o", "json"]).await.json();
+        let again = keyspace
+            .expect(0, &["import", lines, "-o", "json"])
+            .await
+            .json();
         assert_eq!(
             (&again["written"], &again["unchanged"]),
             (&0.into(), &3.into())
         );
-        let long = run(0, &["get", "long", "-o", "json"]).await.json();
+        let long = keyspace
+            .expect(0, &["get", "long", "-o", "json"])
+            .await
+            .json();
         assert!(long["expires_at"].is_u64(), "{long}");
-        let plain = run(0, &["get", "plain", "-o", "json"]).await.json();
+        let plain = keyspace
+            .expect(0, &["get", "plain", "-o", "json"])
+            .await
+            .json();
         assert!(plain.get("expires_at").is_none(), "{plain}");
         let dir = cluster.dir().join(mode);
-        let exported = run(0, &["export", "--to", dir.to_str().unwrap()]).await;
+        let exported = keyspace
+            .expect(0, &["export", "--to", dir.to_str().unwrap()])
+            .await;
         assert!(
             exported.stderr.contains("s: 2 concurrent value(s)"),
             "{exported:?}"
@@ -222,18 +224,15 @@ async fn an_import_that_was_interrupted_is_completed_by_the_next() {
     let tree = cluster.dir().join("tree");
     build_tree(&tree);
     let path = tree.to_str().unwrap();
-    let mut command = cluster.command();
-    command
-        .args(["import", path, "-o", "json"])
-        .stdout(Stdio::piped());
-    let child = command.spawn().unwrap();
+    let mut command = cluster.command(&["import", path, "-o", "json"]);
+    let child = command.stdout(Stdio::piped()).spawn().unwrap();
     let client = cluster.client();
     wait_until("the first keys", Duration::from_secs(10), async || {
         let page = client.scan(quorate_client::ScanOptions::prefix("d")).await;
         !page.unwrap().entries.is_empty()
     })
     .await;
-    crate::harness::signal(child.id().unwrap(), "INT");
+    signal(child.id().unwrap(), "INT");
     let output = child.wait_with_output().await.unwrap();
     let first: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     eprintln!("interrupted with {}: {first}", output.status);
@@ -254,17 +253,15 @@ async fn an_import_that_was_interrupted_is_completed_by_the_next() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_tree_is_reported() {
     let cluster = Cluster::start(1).await;
-    let mut command = cluster.command();
-    command.args(["import", "/no/such/tree"]);
-    let ran = run_to_completion(command, b"").await;
-    assert_eq!(ran.code, 3, "{ran:?}");
-    assert!(ran.stderr.contains("/no/such/tree"), "{ran:?}");
+    cluster
+        .expect_stderr(3, "import /no/such/tree", "/no/such/tree")
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn counters_sets_and_maps_keep_the_expiry_of_each_part() {
     let cluster = Cluster::start(1).await;
-    cluster.expect_line(0, "upgrade finish").await;
+    cluster.expect(0, "upgrade finish").await;
     for (conflict, mode, writes) in [
         ("counter", "mixed", ["incr k 1", "incr k 2", "incr other 3"]),
         (
@@ -280,16 +277,16 @@ async fn counters_sets_and_maps_keep_the_expiry_of_each_part() {
     ] {
         let run = async |keyspace: &str, line: &str| {
             let line = format!("{line} --keyspace {keyspace}-{conflict}");
-            cluster.expect_line(0, &line).await
+            cluster.expect(0, &line).await
         };
         for name in ["source", "copy"] {
             let create =
                 format!("keyspace create {name}-{conflict} --mode {mode} --conflict {conflict}");
-            cluster.expect_line(0, &create).await;
+            cluster.expect(0, &create).await;
         }
         for (write, ttl) in writes.into_iter().zip(["1h", "2h", "0"]) {
             let alter = format!("keyspace alter source-{conflict} --ttl {ttl}");
-            cluster.expect_line(0, &alter).await;
+            cluster.expect(0, &alter).await;
             run("source", write).await;
         }
         // The import must replace a part that does not expire.
@@ -303,10 +300,7 @@ async fn counters_sets_and_maps_keep_the_expiry_of_each_part() {
 
         let get = async |name: &str| {
             let client = cluster.client().keyspace(&format!("{name}-{conflict}"));
-            let options = quorate_client::ReadOptions {
-                ladder: Some("eventual:one".parse().unwrap()),
-                ..Default::default()
-            };
+            let options = read_at("eventual:one");
             client.unwrap().get_with("k", options).await.unwrap()
         };
         let (source, copy) = (get("source").await, get("copy").await);

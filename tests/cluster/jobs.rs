@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tokio::process::{Child, Command};
 
-use crate::harness::{Cluster, run_to_completion, signal, wait_until};
+use crate::cli::{BINARY, run_to_completion};
+use crate::harness::{Cluster, signal, wait_until};
 
 /// Only detects hangs. It is far below [`NEVER_KILL`], so a program that is killed late fails the test.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,17 +35,8 @@ async fn wait_for_all_to_exit(pids: &[u32]) {
 
 /// Returns the command `WRAPPER ARGUMENTS quorate`, with the environment of a client of the cluster.
 fn wrapped(cluster: &Cluster, wrapper: &str, arguments: &[&str]) -> Command {
-    let quorate = cluster.command();
-    let quorate = quorate.as_std();
-    let mut command = Command::new(wrapper);
-    command.args(arguments).arg(quorate.get_program());
-    for (name, value) in quorate.get_envs() {
-        match value {
-            Some(value) => command.env(name, value),
-            None => command.env_remove(name),
-        };
-    }
-    command.kill_on_drop(true);
+    let mut command = cluster.cli().program(wrapper);
+    command.args(arguments).arg(BINARY);
     command
 }
 
@@ -52,7 +44,7 @@ fn wrapped(cluster: &Cluster, wrapper: &str, arguments: &[&str]) -> Command {
 async fn start_cluster() -> Cluster {
     let cluster = Cluster::start(1).await;
     let create = "keyspace create jobs --mode strong --replication 1";
-    cluster.expect_line(0, create).await;
+    cluster.expect(0, create).await;
     cluster
 }
 
@@ -309,14 +301,14 @@ async fn lock_works_in_pid_namespace() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exec_sets_unsafe_variables_only_if_allowed() {
     let cluster = Cluster::start(1).await;
-    cluster.expect_line(0, "put e/port 80").await;
-    cluster.expect_line(0, "put e/ld/audit_example x").await;
+    cluster.expect(0, "put e/port 80").await;
+    cluster.expect(0, "put e/ld/audit_example x").await;
     let exec = "exec --prefix e/ --pristine";
-    let guarded = cluster.expect_line(0, &format!("{exec} -- env")).await;
+    let guarded = cluster.expect(0, &format!("{exec} -- env")).await;
     assert_eq!(guarded.text(), "PORT=80");
     let option = "--allow-variable LD_AUDIT_EXAMPLE";
     assert!(guarded.stderr.contains(option), "{guarded:?}");
     let line = format!("{exec} {option} -- env");
-    let allowed = cluster.expect_line(0, &line).await;
+    let allowed = cluster.expect(0, &line).await;
     assert_eq!(allowed.text(), "LD_AUDIT_EXAMPLE=x\nPORT=80");
 }

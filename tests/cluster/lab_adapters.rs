@@ -1,13 +1,14 @@
 //! Adapters: failovers, recovery, declared levels, `check-adapter`, interruptions, and MongoDB.
 
 use std::path::Path;
-use std::process::{Output, Stdio};
 
+use quorate_lab::process::Process;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::harness::{READY_TIMEOUT, quorate_command, signal, wait_until};
-use crate::lab_stores::{jepsen, results};
+use crate::cli::{Cli, CommandOutput};
+use crate::harness::{READY_TIMEOUT, signal, wait_until};
+use crate::lab_run::LabRun;
 use crate::tools::require;
 
 /// The client of a correct counter and of registers without `cas`, stored in files. Its argument is a shell
@@ -41,33 +42,25 @@ fn adapter(dir: &Path, name: &str, hook: &str, levels: &str) -> String {
     format!("--adapter={}", file.display())
 }
 
-fn run(arguments: &str, hook: &str, exit_code: i32) -> Value {
-    let dir = TempDir::new().unwrap();
-    let (store, out) = (
-        adapter(dir.path(), "files", hook, ""),
-        dir.path().join("out"),
-    );
-    results(
-        &out,
-        &jepsen(&out, &format!("{RUN} {arguments}"), &[&store]),
-        exit_code,
-    )
+async fn run(arguments: &str, hook: &str, exit_code: i32) -> Value {
+    let lab = LabRun::new();
+    let store = adapter(lab.root.path(), "files", hook, "");
+    lab.expect(exit_code, &format!("{RUN} {arguments}"), &[&store])
+        .await
 }
 
-fn assert_prints(output: &Output, expected: &str) {
-    assert!(
-        !output.status.success() && format!("{output:?}").contains(expected),
-        "{output:?}"
-    );
+fn assert_prints(output: &CommandOutput, expected: &str) {
+    assert_ne!(output.code, 0, "{output:?}");
+    assert!(format!("{output:?}").contains(expected), "{output:?}");
 }
 
-#[test]
-fn leader_fault_lasts_until_the_failover() {
+#[tokio::test]
+async fn leader_fault_lasts_until_the_failover() {
     // The lab polls at most four times a second. Node 2 is elected after 10 polls, and rejects the next 10 writes.
     let hook = r#"case $call in
         *leader*) asked=$((asked + 1)); [ $asked -lt 10 ] || leader=2;;
         *write*) tried=$((tried + 1)); [ $tried -gt 10 ] || { echo "{\"type\":\"fail\"}"; continue; };; esac"#;
-    let results = run("--nemesis=kill-leader", hook, 0);
+    let results = run("--nemesis=kill-leader", hook, 0).await;
     assert_eq!(results["faults"][0]["successor"], 2, "{results}");
     assert!(
         results["faults"][0]["failover_ms"].as_u64() > Some(4_000),
@@ -75,67 +68,61 @@ fn leader_fault_lasts_until_the_failover() {
     );
 }
 
-#[test]
-fn run_without_a_failover_is_inconclusive() {
+#[tokio::test]
+async fn run_without_a_failover_is_inconclusive() {
     for limit in ["--failover-timeout", "--fault-time"] {
         let results = run(
             &format!("--nemesis=kill-leader --fault-interval=100ms {limit}=500ms"),
             "",
             2,
-        );
+        )
+        .await;
         assert!(results["doubts"].to_string().contains(limit), "{results}");
     }
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "slow"]
-fn store_that_accepts_no_write_at_the_end_fails() {
+async fn store_that_accepts_no_write_at_the_end_fails() {
     let results = run(
         "--nemesis=kill",
         r#"case $call in *write*) echo "{\"type\":\"fail\"}"; continue;; esac"#,
         1,
-    );
+    )
+    .await;
     assert_eq!(results["headline"], "the store did not recover");
 }
 
-#[test]
-fn final_reads_cover_retired_keys() {
-    let dir = TempDir::new().unwrap();
+#[tokio::test]
+async fn final_reads_cover_retired_keys() {
+    let lab = LabRun::new();
     // Only the final reads come from a process that has never written. For them, the first key is gone.
     let hook = r#"case $call in *write*) wrote=1;; *cas*) echo "{\"type\":\"fail\"}"; continue;; esac
         [ -n "$wrote" ] || [ $key != key0 ] || key=missing"#;
-    let (store, out) = (
-        adapter(dir.path(), "files", hook, ""),
-        dir.path().join("out"),
-    );
-    let output = jepsen(
-        &out,
-        "run --hosts=proxy --nodes=1 --clients=1 --rate=5000 --time=4s",
-        &[&store],
-    );
-    assert_eq!(
-        results(&out, &output, 1)["headline"],
-        "1 key not linearizable"
-    );
+    let store = adapter(lab.root.path(), "files", hook, "");
+    let line = "run --hosts=proxy --nodes=1 --clients=1 --rate=5000 --time=4s";
+    let results = lab.expect(1, line, &[&store]).await;
+    assert_eq!(results["headline"], "1 key not linearizable");
 }
 
-#[test]
-fn writes_that_the_final_reads_do_not_find_are_counted() {
+#[tokio::test]
+async fn writes_that_the_final_reads_do_not_find_are_counted() {
     for (kind, exit_code, expected) in [("ok", 1, " lost, "), ("info", 2, "had no final read")] {
-        let dir = TempDir::new().unwrap();
+        let lab = LabRun::new();
         let hook = r#"case $call in *cas*) echo "{\"type\":\"fail\"}"; continue;;
             *read*:10000?????,*) echo "{\"type\":\"KIND\"}"; continue;; esac"#;
-        let store = adapter(dir.path(), "files", &hook.replace("KIND", kind), "");
-        let out = dir.path().join("out");
+        let store = adapter(lab.root.path(), "files", &hook.replace("KIND", kind), "");
+
         let arguments = "run --hosts=proxy --nodes=1 --clients=1 --rate=5000 --time=2s";
-        let output = jepsen(&out, arguments, &[&store]);
-        results(&out, &output, exit_code);
+        let output = lab.run(arguments, &[&store]).await;
+        assert_eq!(output.code, exit_code, "{output:?}");
+        lab.results();
         assert_prints(&output, expected);
     }
 }
 
-#[test]
-fn check_names_the_failed_step_and_shows_standard_error() {
+#[tokio::test]
+async fn check_names_the_failed_step_and_shows_standard_error() {
     for (hook, levels, expected) in [
         ("", "", "FAILED  register: cas"),
         ("leader=0", "", "from 1 to 3, got 0"),
@@ -151,45 +138,34 @@ fn check_names_the_failed_step_and_shows_standard_error() {
             "bounded:AGE",
         ),
     ] {
-        let dir = TempDir::new().unwrap();
-        let store = adapter(dir.path(), "files", hook, levels);
-        assert_prints(
-            &jepsen(
-                &dir.path().join("out"),
-                "check-adapter --hosts=proxy",
-                &[&store],
-            ),
-            expected,
-        );
+        let lab = LabRun::new();
+        let store = adapter(lab.root.path(), "files", hook, levels);
+        let output = lab.run("check-adapter --hosts=proxy", &[&store]).await;
+        assert_prints(&output, expected);
     }
 }
 
-#[test]
-fn unsupported_consistency_is_rejected_before_the_run() {
-    let dir = TempDir::new().unwrap();
-    assert_prints(
-        &jepsen(
-            dir.path(),
-            "run --hosts=proxy --workload=append --consistency=snapshot",
-            &[],
-        ),
-        "snapshot-isolation",
-    );
+#[tokio::test]
+async fn unsupported_consistency_is_rejected_before_the_run() {
+    let lab = LabRun::new();
+    let line = "run --hosts=proxy --workload=append --consistency=snapshot";
+    assert_prints(&lab.run(line, &[]).await, "snapshot-isolation");
 }
 
-#[test]
-fn atlas_holds_each_adapter_to_its_own_promises() {
-    let dirs = [(); 3].map(|()| TempDir::new().unwrap());
+#[tokio::test]
+async fn atlas_holds_each_adapter_to_its_own_promises() {
+    let dirs = [(); 2].map(|()| TempDir::new().unwrap());
     let hook = "[ $QUORATE_LAB_WRITE_LEVEL = safe ] || key=discarded";
     let [first, second] = [(0, "durable"), (1, "none")].map(|(index, promise)| {
         let levels = format!("failover = '{index}s'\nwrites = [{{level = 'safe', promise = 'durable'}}, {{level = 'fast', promise = '{promise}'}}]");
         adapter(dirs[index].path(), promise, hook, &levels)
     });
     let arguments = "compare --all-partitions --hosts=proxy --target=adapter --cells=links/none --before=1s --grace=500ms --cut-time=3500ms";
-    let out = dirs[2].path();
-    let output = jepsen(out, arguments, &[&first, &second]);
+    let lab = LabRun::new();
+    let output = lab.run(arguments, &[&first, &second]).await;
     assert_prints(&output, "writes lost at fast, as that level permits");
-    let results = results(out, &output, 1);
+    assert_eq!(output.code, 1, "{output:?}");
+    let results = lab.results();
     for (index, violations, grace_ms) in [(0, 1, 500), (1, 0, 1_000)] {
         let measurement = &results["measurements"][index];
         assert_eq!(
@@ -214,23 +190,14 @@ async fn signal_during_the_start_leaves_no_process() {
     ] {
         let dir = TempDir::new().unwrap();
         let roles = ["node", "client"];
-        let mut command = quorate_command();
-        command
-            .current_dir(dir.path())
-            .arg("jepsen")
-            .args(arguments.split(' '))
-            .arg("--hosts=proxy");
+        let cli = Cli::default().in_dir(dir.path());
+        let mut command = cli.command(&format!("jepsen {arguments} --hosts=proxy"));
         command
             .args(roles.map(|role| format!("--{role}=sh -c 'sleep 120 & echo $! >>{role}; wait'")));
         // Under `nohup`, the lab inherits an ignored SIGHUP. A handler is not inherited.
         let _hangup =
             tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).unwrap();
-        let mut lab = command
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .kill_on_drop(true)
-            .spawn()
-            .unwrap();
+        let mut lab = Process::start(&mut command, &dir.path().join("output")).unwrap();
         let pids =
             || roles.map(|role| std::fs::read_to_string(dir.path().join(role)).unwrap_or_default());
         wait_until("the adapter to start", READY_TIMEOUT, async || {
@@ -238,10 +205,8 @@ async fn signal_during_the_start_leaves_no_process() {
         })
         .await;
         signal(lab.id().unwrap(), name);
-        let status = tokio::time::timeout(READY_TIMEOUT / 4, lab.wait())
-            .await
-            .expect(arguments);
-        assert_eq!(status.unwrap().code(), Some(2), "{arguments}");
+        let status = lab.wait(READY_TIMEOUT / 4).await.expect(arguments);
+        assert_eq!(status.code(), Some(2), "{arguments}");
         let is_gone = |pid: &str| !Path::new(&format!("/proc/{pid}/exe")).exists();
         wait_until(arguments, READY_TIMEOUT, async || {
             pids().concat().lines().all(is_gone)
@@ -250,28 +215,25 @@ async fn signal_during_the_start_leaves_no_process() {
     }
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "slow; needs root, python and mongodb"]
-fn mongodb_loses_writes_only_at_its_unsafe_level() {
+async fn mongodb_loses_writes_only_at_its_unsafe_level() {
     require("mongod", &["--version"], "mongod in PATH");
     let store = concat!(
         "--adapter=",
         env!("CARGO_MANIFEST_DIR"),
         "/jepsen/lab/examples/mongodb.toml"
     );
-    let dir = TempDir::new().unwrap();
-    let check = jepsen(
-        &dir.path().join("check"),
-        "check-adapter --workload=set,counter",
-        &[store],
-    );
-    assert!(check.status.success(), "{check:?}");
+    let lab = LabRun::new();
+    let check = LabRun::new()
+        .run("check-adapter --workload=set,counter", &[store])
+        .await;
+    assert_eq!(check.code, 0, "{check:?}");
     for (level, exit_code) in [("w:1", 1), ("majority", 0)] {
         let arguments = format!(
             "run --nodes=3 --time=25s --rate=40 --workload=set --nemesis=isolate-leader --write-level={level}"
         );
-        let out = dir.path().join("run");
-        let results = results(&out, &jepsen(&out, &arguments, &[store]), exit_code);
+        let results = lab.expect(exit_code, &arguments, &[store]).await;
         assert_eq!(
             results["check"]["anomalies"]["lost"].is_u64(),
             level == "w:1",

@@ -1,12 +1,11 @@
 //! `quorate jepsen` with third-party stores: evidence, counterexamples, replay, and Redis with Sentinel.
 
-use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Command;
 
 use serde_json::Value;
-use tempfile::TempDir;
 
-use crate::harness::BINARY;
+use crate::cli::BINARY;
+use crate::lab_run::LabRun;
 use crate::tools::{python, require};
 
 /// A store that acknowledges every write and returns none, except for the lab's marker in key -2.
@@ -14,27 +13,15 @@ const FORGETFUL: &str = r#"--client=sh -c 'while read -r call; do case $call in
     *leader*) value=2;; *-2,*) value=1;; *) value=null;; esac
     echo "{\"type\":\"ok\",\"value\":$value}"; done'"#;
 
-pub fn jepsen(dir: &Path, arguments: &str, store: &[&str]) -> Output {
-    let mut command = Command::new(BINARY);
-    command.arg("jepsen").args(arguments.split(' ')).args(store);
-    command.arg("--dir").arg(dir).output().unwrap()
-}
-
-pub fn results(dir: &Path, output: &Output, exit_code: i32) -> Value {
-    assert_eq!(output.status.code(), Some(exit_code), "{output:?}");
-    serde_json::from_slice(&std::fs::read(dir.join("results.json")).unwrap()).unwrap()
-}
-
-#[test]
-fn store_that_acknowledges_no_write_is_inconclusive() {
-    let dir = TempDir::new().unwrap();
+#[tokio::test]
+async fn store_that_acknowledges_no_write_is_inconclusive() {
+    let lab = LabRun::new();
     let client = FORGETFUL.replace(
         "*leader*)",
         r#"*add*) echo "{\"type\":\"info\"}"; continue;; *leader*)"#,
     );
     let arguments = "run --hosts=proxy --nodes=1 --time=1s --workload=counter --served-min=0";
-    let output = jepsen(dir.path(), arguments, &["--node=cat", &client]);
-    let results = results(dir.path(), &output, 2);
+    let results = lab.expect(2, arguments, &["--node=cat", &client]).await;
     assert!(
         results["doubts"]
             .to_string()
@@ -43,12 +30,11 @@ fn store_that_acknowledges_no_write_is_inconclusive() {
     );
 }
 
-#[test]
-fn failed_run_shows_its_counterexample_and_replays() {
-    let dir = TempDir::new().unwrap();
+#[tokio::test]
+async fn failed_run_shows_its_counterexample_and_replays() {
+    let lab = LabRun::new();
     let arguments = "run --hosts=proxy --nodes=3 --time=4s --workload=set --nemesis=kill-leader,pause --failover-timeout=1s";
-    let output = jepsen(dir.path(), arguments, &["--node=cat", FORGETFUL]);
-    let mut first = results(dir.path(), &output, 1);
+    let mut first = lab.expect(1, arguments, &["--node=cat", FORGETFUL]).await;
     let [add, read] = &first["counterexample"]["operations"].as_array().unwrap()[..] else {
         panic!("expected two operations: {first}");
     };
@@ -60,7 +46,7 @@ fn failed_run_shows_its_counterexample_and_replays() {
         read["call"] == "read [], ok" && read["exposes_anomaly"] == true,
         "{read}"
     );
-    let page = std::fs::read_to_string(dir.path().join("report.html")).unwrap();
+    let page = lab.read("report.html");
     assert!(
         page.contains(&format!(
             "set: {} writes lost",
@@ -79,7 +65,7 @@ fn failed_run_shows_its_counterexample_and_replays() {
         .clone();
     pause["at_ms"] = 0.into();
     first["schedule"] = vec![pause.clone()].into();
-    std::fs::write(dir.path().join("results.json"), format!("\u{feff}{first}")).unwrap();
+    std::fs::write(lab.dir.join("results.json"), format!("\u{feff}{first}")).unwrap();
     let replay = |seed| {
         let command = first["replay"]
             .as_str()
@@ -93,7 +79,9 @@ fn failed_run_shows_its_counterexample_and_replays() {
             .output()
             .unwrap()
     };
-    let second = results(&dir.path().join("replay"), &replay("--seed 1"), 1);
+    let replayed = replay("--seed 1");
+    assert_eq!(replayed.status.code(), Some(1), "{replayed:?}");
+    let second: Value = serde_json::from_str(&lab.read("replay/results.json")).unwrap();
     let faults = first["faults"].as_array().unwrap();
     let original = faults
         .iter()
@@ -105,7 +93,7 @@ fn failed_run_shows_its_counterexample_and_replays() {
     assert!(String::from_utf8_lossy(&replay("--seed 2").stderr).contains("needs --seed 1"));
 }
 
-fn redis(arguments: &str, exit_code: i32) -> Value {
+async fn redis(arguments: &str, exit_code: i32) -> Value {
     require("redis-server", &["--version"], "redis-server in PATH");
     let script = concat!(
         env!("CARGO_MANIFEST_DIR"),
@@ -113,41 +101,43 @@ fn redis(arguments: &str, exit_code: i32) -> Value {
     );
     let [node, client] =
         ["node", "client"].map(|role| format!("--{role}={} {script} {role}", python("sys")));
-    let dir = TempDir::new().unwrap();
-    let output = jepsen(dir.path(), arguments, &[&node, &client, "--hosts=netns"]);
-    results(dir.path(), &output, exit_code)
+    let lab = LabRun::new();
+    lab.expect(exit_code, arguments, &[&node, &client, "--hosts=netns"])
+        .await
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "slow; needs root, python and redis"]
-fn single_redis_passes_every_workload_through_kills() {
+async fn single_redis_passes_every_workload_through_kills() {
     for workload in ["register", "set", "counter", "append", "bank"] {
         redis(
             &format!(
                 "run --nodes=1 --time=6s --clients=3 --served-min=0 --nemesis=kill-leader --workload={workload}"
             ),
             0,
-        );
+        ).await;
     }
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "slow; needs root, python and redis"]
-fn redis_loses_acknowledged_writes_at_a_failover() {
+async fn redis_loses_acknowledged_writes_at_a_failover() {
     let results = redis(
         "run --nodes=3 --time=20s --workload=set --nemesis=isolate-leader",
         1,
-    );
+    )
+    .await;
     assert_eq!(results["counterexample"]["anomaly"], "lost", "{results}");
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "slow; needs root, python and redis"]
-fn comparison_counts_the_writes_that_redis_loses() {
+async fn comparison_counts_the_writes_that_redis_loses() {
     let results = redis(
         "compare --target=adapter --nodes=3 --before=2s --cut-time=12s --after=3s --rate=80",
         1,
-    );
+    )
+    .await;
     assert!(
         results["ledger"]["lost"].as_u64() > Some(0),
         "{}",

@@ -7,7 +7,8 @@ use std::time::Duration;
 use quorate_client::cached::{CachedLadder, CachedOptions};
 use serde_json::Value;
 
-use crate::harness::{Cluster, quorate_command, run_to_completion, wait_until};
+use crate::cli::Cli;
+use crate::harness::{Cluster, signal, wait_until};
 
 /// Maximum time for a change to reach a watching client on a busy machine.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -56,16 +57,12 @@ async fn exec_uses_local_copy_when_servers_are_unreachable() {
     .concat();
 
     // The servers hang: connections are accepted but get no response.
-    for id in cluster.ids() {
-        cluster.node(id).signal("STOP");
-    }
+    cluster.signal_all("STOP");
     assert_eq!(cluster.expect(0, &command).await.text(), "h1");
     cluster.expect(0, &render).await;
     assert_eq!(read_text(&out), "host=h1");
     // The servers are down: connections are refused.
-    for id in cluster.ids() {
-        cluster.node(id).kill();
-    }
+    cluster.kill_all();
     let from_cache = cluster.expect(0, &command).await;
     assert_eq!(from_cache.text(), "h1");
     let receipt: Value = serde_json::from_str(&from_cache.stderr).unwrap();
@@ -149,9 +146,7 @@ async fn local_copy_stays_fresh_and_reports_its_age_when_offline() {
         async || copy.age().unwrap() < Duration::from_secs(1),
     )
     .await;
-    for id in cluster.ids() {
-        cluster.node(id).kill();
-    }
+    cluster.kill_all();
     let ladder: CachedLadder = "linearizable@100ms > cached:1h".parse().unwrap();
     let state = copy.read(&ladder).await.unwrap();
     assert_eq!(state.receipt.rung, 1);
@@ -177,9 +172,8 @@ async fn render_updates_file_and_keeps_it_on_failure() {
     assert_eq!(cluster.expect(0, &once).await.json()["replaced"], false);
     assert_eq!(read_text(&out), "a=1\n");
 
-    let mut command = cluster.command();
     let on_change = format!("echo changed >> {}", log.display());
-    command.args([
+    let mut command = cluster.command(&[
         "render",
         paths[0],
         paths[1],
@@ -225,18 +219,8 @@ async fn exec_restarts_command_when_variables_change() {
     cluster.expect(0, &["put", "app/level", "1"]).await;
     let out = cluster.dir().join("out");
     let script = format!("echo $LEVEL >> {}; exec sleep 600", out.display());
-    let mut command = cluster.command();
-    command.args([
-        "exec",
-        "--prefix",
-        "app/",
-        "--restart",
-        "--",
-        "sh",
-        "-c",
-        &script,
-    ]);
-    let mut child = command.spawn().unwrap();
+    let mut command = cluster.command("exec --prefix app/ --restart -- sh -c");
+    let mut child = command.arg(script).spawn().unwrap();
     wait_until("the first start", PROPAGATION_TIMEOUT, async || {
         read_text(&out) == "1\n"
     })
@@ -246,7 +230,7 @@ async fn exec_restarts_command_when_variables_change() {
         read_text(&out) == "1\n2\n"
     })
     .await;
-    crate::harness::signal(child.id().unwrap(), "TERM");
+    signal(child.id().unwrap(), "TERM");
     assert!(child.wait().await.unwrap().success());
 
     let exits = [
@@ -278,16 +262,6 @@ async fn exec_restarts_command_when_variables_change() {
         collision.stderr.contains("both map to the variable LEVEL"),
         "{collision:?}"
     );
-    let mut unreachable_command = quorate_command();
-    unreachable_command.args([
-        "exec",
-        "--prefix",
-        "app/",
-        "--endpoints",
-        "127.0.0.1:1",
-        "--timeout",
-        "1s",
-    ]);
-    unreachable_command.args(["--", "true"]);
-    assert_eq!(run_to_completion(unreachable_command, b"").await.code, 5);
+    let unreachable = "exec --prefix app/ --endpoints 127.0.0.1:1 --timeout 1s -- true";
+    Cli::default().expect(5, unreachable).await;
 }

@@ -10,16 +10,11 @@ use quorate_types::{LeaseId, Reason};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
 
-use crate::harness::{BINARY, Cluster, CommandOutput};
+use crate::cli::{BINARY, CommandOutput};
+use crate::harness::Cluster;
 
 /// Far longer than the promised two seconds, because the machine may be busy.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Runs a command in the keyspace `jobs` and checks its exit code.
-async fn expect(cluster: &Cluster, code: i32, arguments: &[&str]) -> CommandOutput {
-    let all = [arguments, &["--keyspace", "jobs"]].concat();
-    cluster.expect(code, &all).await
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lease_lock_and_election_commands_work() {
@@ -34,36 +29,40 @@ async fn lease_lock_and_election_commands_work() {
 }
 
 async fn check_grant_and_revoke(cluster: &Cluster) {
-    let id = expect(cluster, 0, &["lease", "grant", "60"]).await;
+    let jobs = cluster.keyspace("jobs");
+    let id = jobs.expect(0, &["lease", "grant", "60"]).await;
     let id = id.text();
     assert_eq!(id.len(), 16, "{id}");
     for key in ["a", "b", "free"] {
-        expect(cluster, 0, &["put", key, "v", "--lease", &id]).await;
+        jobs.expect(0, &["put", key, "v", "--lease", &id]).await;
     }
-    expect(cluster, 0, &["put", "free", "v"]).await;
-    expect(cluster, 4, &["cas", "a", "v", "--absent", "--lease", &id]).await;
-    expect(cluster, 0, &["cas", "c", "v", "--absent", "--lease", &id]).await;
+    jobs.expect(0, &["put", "free", "v"]).await;
+    jobs.expect(4, &["cas", "a", "v", "--absent", "--lease", &id])
+        .await;
+    jobs.expect(0, &["cas", "c", "v", "--absent", "--lease", &id])
+        .await;
     check_leases_in_transactions(cluster, &id).await;
     check_keep_alive_stream(cluster, &id).await;
-    let renewed = expect(cluster, 0, &["lease", "keep-alive", "--once", &id]).await;
+    let renewed = jobs
+        .expect(0, &["lease", "keep-alive", "--once", &id])
+        .await;
     assert_eq!(renewed.text(), "1m");
-    let shown = expect(cluster, 0, &["lease", "show", &id, "--keys", "-o", "json"]).await;
+    let shown = jobs
+        .expect(0, &["lease", "show", &id, "--keys", "-o", "json"])
+        .await;
     let shown = shown.json();
     assert_eq!(shown["ttl_ms"], 60_000);
     assert_eq!(shown["keys"].as_array().unwrap().len(), 3, "{shown}");
-    assert_eq!(
-        expect(cluster, 0, &["lease", "revoke", &id]).await.text(),
-        "3"
-    );
+    assert_eq!(jobs.expect(0, &["lease", "revoke", &id]).await.text(), "3");
     for key in ["a", "b", "c"] {
-        expect(cluster, 3, &["get", key]).await;
+        jobs.expect(3, &["get", key]).await;
     }
-    expect(cluster, 0, &["get", "free"]).await;
+    jobs.expect(0, &["get", "free"]).await;
     for command in ["revoke", "show", "keep-alive"] {
-        let not_found = expect(cluster, 3, &["lease", command, &id]).await;
+        let not_found = jobs.expect(3, &["lease", command, &id]).await;
         assert!(not_found.stderr.contains(&id), "{not_found:?}");
     }
-    let not_found = expect(cluster, 3, &["put", "k", "v", "--lease", &id]).await;
+    let not_found = jobs.expect(3, &["put", "k", "v", "--lease", &id]).await;
     assert!(
         not_found.stderr.contains("quorate lease grant"),
         "{not_found:?}"
@@ -127,6 +126,7 @@ async fn check_keep_alive_stream(cluster: &Cluster, id: &str) {
 }
 
 async fn refused(cluster: &Cluster) {
+    let jobs = cluster.keyspace("jobs");
     for (ttl, expected) in [
         ("0s", "between 1s and 30d"),
         ("999ms", "between 1s and 30d"),
@@ -134,26 +134,24 @@ async fn refused(cluster: &Cluster) {
         // A million years.
         ("365000000d", "at most 36500d"),
     ] {
-        let refused = expect(cluster, 2, &["lease", "grant", "--ttl", ttl]).await;
+        let refused = jobs.expect(2, &["lease", "grant", "--ttl", ttl]).await;
         assert!(refused.stderr.contains(expected), "{refused:?}");
     }
-    expect(cluster, 2, &["lease", "grant", "--ttl", "5s", "--id", "0"]).await;
-    expect(
-        cluster,
-        0,
-        &["lease", "grant", "--ttl", "30s", "--id", "c7"],
-    )
-    .await;
+    jobs.expect(2, &["lease", "grant", "--ttl", "5s", "--id", "0"])
+        .await;
+    jobs.expect(0, &["lease", "grant", "--ttl", "30s", "--id", "c7"])
+        .await;
     let again = ["lease", "grant", "--ttl", "30s", "--id", "c7"];
-    let again = expect(cluster, 4, &again).await;
+    let again = jobs.expect(4, &again).await;
     assert!(again.stderr.contains("another ID"), "{again:?}");
     // A million years in seconds, the unit that etcdctl uses.
     for seconds in ["0", "31557600000000"] {
-        let refused = expect(cluster, 2, &["lease", "grant", seconds]).await;
+        let refused = jobs.expect(2, &["lease", "grant", seconds]).await;
         assert!(refused.stderr.contains("between 1s and 30d"), "{refused:?}");
     }
-    expect(cluster, 2, &["lease", "grant"]).await;
-    expect(cluster, 2, &["lease", "grant", "5", "--ttl", "5s"]).await;
+    jobs.expect(2, &["lease", "grant"]).await;
+    jobs.expect(2, &["lease", "grant", "5", "--ttl", "5s"])
+        .await;
     let loose = ["keyspace", "create", "loose", "--mode", "eventual"];
     cluster.expect(0, &loose).await;
     let loose = ["lease", "grant", "--ttl", "5s", "--keyspace", "loose"];
@@ -175,9 +173,11 @@ async fn refused(cluster: &Cluster) {
 }
 
 async fn check_expiry(cluster: &Cluster) {
+    let jobs = cluster.keyspace("jobs");
     let started = Instant::now();
-    let id = expect(cluster, 0, &["lease", "grant", "--ttl", "2s"]).await;
-    expect(cluster, 0, &["put", "short", "v", "--lease", &id.text()]).await;
+    let id = jobs.expect(0, &["lease", "grant", "--ttl", "2s"]).await;
+    jobs.expect(0, &["put", "short", "v", "--lease", &id.text()])
+        .await;
     loop {
         let elapsed = started.elapsed();
         let get = ["get", "short", "--keyspace", "jobs"];
@@ -197,18 +197,21 @@ async fn run_with_lock(cluster: &Cluster, code: i32, script: &str) -> CommandOut
 }
 
 async fn check_locks(cluster: &Cluster) {
+    let jobs = cluster.keyspace("jobs");
     let put = format!("{BINARY} --keyspace jobs put state new --lock \"$QUORATE_LOCK\"");
     let token = run_with_lock(cluster, 0, &format!("{put} >&2; echo $QUORATE_LOCK"))
         .await
         .text();
     assert!(token.starts_with("job="), "{token}");
-    assert_eq!(expect(cluster, 0, &["get", "state"]).await.text(), "new");
-    let stale = expect(cluster, 4, &["put", "state", "old", "--lock", &token]).await;
+    assert_eq!(jobs.expect(0, &["get", "state"]).await.text(), "new");
+    let stale = jobs
+        .expect(4, &["put", "state", "old", "--lock", &token])
+        .await;
     assert!(stale.stderr.contains("no longer has token"), "{stale:?}");
-    expect(cluster, 4, &["delete", "state", "--lock", &token]).await;
-    assert_eq!(expect(cluster, 0, &["get", "state"]).await.text(), "new");
+    jobs.expect(4, &["delete", "state", "--lock", &token]).await;
+    assert_eq!(jobs.expect(0, &["get", "state"]).await.text(), "new");
     run_with_lock(cluster, 7, "exit 7").await;
-    expect(cluster, 3, &["get", "job"]).await;
+    jobs.expect(3, &["get", "job"]).await;
     let next = run_with_lock(cluster, 0, "echo $QUORATE_LOCK").await.text();
     assert!(
         token_revision(&next) > token_revision(&token),
@@ -260,18 +263,8 @@ fn token_revision(fence: &str) -> u64 {
 
 /// Starts a candidate in the background and waits for its election. Returns the process and its token.
 async fn elected(cluster: &Cluster, candidate: &str) -> (Child, String) {
-    let mut command = cluster.command();
-    command.args([
-        "elect",
-        "chief",
-        candidate,
-        "--ttl",
-        "2s",
-        "--keyspace",
-        "jobs",
-    ]);
-    command.stdout(Stdio::piped()).kill_on_drop(true);
-    let mut child = command.spawn().unwrap();
+    let mut command = cluster.command(&format!("elect chief {candidate} --ttl 2s --keyspace jobs"));
+    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let elected = tokio::time::timeout(WAIT_TIMEOUT, lines.next_line()).await;
     let token = elected.unwrap().unwrap().unwrap();
@@ -279,21 +272,24 @@ async fn elected(cluster: &Cluster, candidate: &str) -> (Child, String) {
 }
 
 async fn check_elections(cluster: &Cluster) {
+    let jobs = cluster.keyspace("jobs");
     let (mut first, token) = elected(cluster, "first").await;
-    assert_eq!(expect(cluster, 0, &["get", "chief"]).await.text(), "first");
-    expect(cluster, 0, &["put", "plan", "1", "--lock", &token]).await;
+    assert_eq!(jobs.expect(0, &["get", "chief"]).await.text(), "first");
+    jobs.expect(0, &["put", "plan", "1", "--lock", &token])
+        .await;
     let other = ["elect", "chief", "other", "--wait", "0s"];
-    let other = expect(cluster, 4, &other).await;
+    let other = jobs.expect(4, &other).await;
     assert!(other.stderr.contains("held by another"), "{other:?}");
     // The killed process cannot revoke its lease, so the lease has to expire.
     first.kill().await.unwrap();
     let (second, next) = elected(cluster, "second").await;
     assert!(token_revision(&next) > token_revision(&token));
-    expect(cluster, 4, &["put", "plan", "stale", "--lock", &token]).await;
-    expect(cluster, 0, &["put", "plan", "2", "--lock", &next]).await;
-    assert_eq!(expect(cluster, 0, &["get", "plan"]).await.text(), "2");
+    jobs.expect(4, &["put", "plan", "stale", "--lock", &token])
+        .await;
+    jobs.expect(0, &["put", "plan", "2", "--lock", &next]).await;
+    assert_eq!(jobs.expect(0, &["get", "plan"]).await.text(), "2");
     // Writes of a deposed leader are also rejected if its key was deleted manually.
-    expect(cluster, 0, &["delete", "chief"]).await;
-    expect(cluster, 4, &["put", "plan", "3", "--lock", &next]).await;
+    jobs.expect(0, &["delete", "chief"]).await;
+    jobs.expect(4, &["put", "plan", "3", "--lock", &next]).await;
     drop(second);
 }

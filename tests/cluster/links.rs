@@ -1,11 +1,10 @@
 //! Creating, using and removing a link between two clusters from the command line.
 
 use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
+use crate::dev::Dev;
 use crate::harness::{Cluster, wait_until};
-use crate::permissions::DevCluster;
 
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -26,7 +25,7 @@ async fn wait_for_contents(cluster: &Cluster, keyspace: &str, expected: &[&str])
 async fn link(local: &Cluster, remote: &Cluster, keyspace: &str) {
     let endpoints = remote.endpoints().join(",");
     local
-        .expect_line(
+        .expect(
             0,
             &format!("link create east {endpoints} --keyspace {keyspace}"),
         )
@@ -37,23 +36,22 @@ async fn link(local: &Cluster, remote: &Cluster, keyspace: &str) {
 async fn link_replicates_both_ways_and_keeps_concurrent_writes_as_siblings() {
     let mut east = Cluster::start(1).await;
     let mut west = east.start_another(1).await;
-    east.expect_line(0, "keyspace create carts --mode mixed")
-        .await;
-    east.expect_line(0, "put before 1 --keyspace carts").await;
-    east.expect_line(0, "put gone 1 --keyspace carts").await;
+    east.expect(0, "keyspace create carts --mode mixed").await;
+    east.expect(0, "put before 1 --keyspace carts").await;
+    east.expect(0, "put gone 1 --keyspace carts").await;
     link(&west, &east, "carts").await;
     wait_for_contents(&west, "carts", &["before=1", "gone=1"]).await;
-    west.expect_line(0, "put before 2 --keyspace carts").await;
+    west.expect(0, "put before 2 --keyspace carts").await;
     wait_for_contents(&east, "carts", &["before=2", "gone=1"]).await;
 
     // Each cluster accepts writes while the other is down.
     east.node(1).kill();
-    west.expect_line(0, "put both west --keyspace carts").await;
+    west.expect(0, "put both west --keyspace carts").await;
     west.node(1).kill();
     east.node(1).start();
     east.ready().await;
-    east.expect_line(0, "put both east --keyspace carts").await;
-    east.expect_line(0, "delete gone --keyspace carts").await;
+    east.expect(0, "put both east --keyspace carts").await;
+    east.expect(0, "delete gone --keyspace carts").await;
     west.node(1).start();
     west.ready().await;
     for cluster in [&east, &west] {
@@ -78,8 +76,8 @@ async fn link_replicates_both_ways_and_keeps_concurrent_writes_as_siblings() {
         )
         .await;
     }
-    west.expect_line(0, "link drop east --yes").await;
-    let remaining = east.expect_line(0, "link list --output json").await.json();
+    west.expect(0, "link drop east --yes").await;
+    let remaining = east.expect(0, "link list --output json").await.json();
     assert_eq!(remaining["links"], serde_json::json!([]));
 }
 
@@ -87,13 +85,12 @@ async fn link_replicates_both_ways_and_keeps_concurrent_writes_as_siblings() {
 async fn copy_rejects_writes_until_promoted() {
     let mut east = Cluster::start(1).await;
     let west = east.start_another(1).await;
-    east.expect_line(0, "keyspace create orders --mode strong")
-        .await;
-    east.expect_line(0, "put a 1 --keyspace orders").await;
+    east.expect(0, "keyspace create orders --mode strong").await;
+    east.expect(0, "put a 1 --keyspace orders").await;
     link(&west, &east, "orders").await;
     wait_for_contents(&west, "orders", &["a=1"]).await;
-    east.expect_line(0, "put b 2 --keyspace orders").await;
-    east.expect_line(0, "delete a --keyspace orders").await;
+    east.expect(0, "put b 2 --keyspace orders").await;
+    east.expect(0, "delete a --keyspace orders").await;
     wait_for_contents(&west, "orders", &["b=2"]).await;
     let refused = west.run(&["put", "c", "3", "--keyspace", "orders"]).await;
     assert!(
@@ -101,31 +98,20 @@ async fn copy_rejects_writes_until_promoted() {
         "{refused:?}"
     );
     wait_until("a lag", REPLICATION_TIMEOUT, async || {
-        let list = west.expect_line(0, "link list --output json").await.json();
+        let list = west.expect(0, "link list --output json").await.json();
         list["links"][0]["state"] == "following" && list["links"][0]["lag_ms"].is_u64()
     })
     .await;
 
     east.node(1).kill();
-    west.expect_line(0, "link promote east --yes").await;
-    west.expect_line(0, "put c 3 --keyspace orders").await;
+    west.expect(0, "link promote east --yes").await;
+    west.expect(0, "put c 3 --keyspace orders").await;
     wait_for_contents(&west, "orders", &["b=2", "c=3"]).await;
-}
-
-async fn run_all(cluster: &Cluster, keyspace: &str, lines: &[&str]) {
-    for line in lines {
-        cluster
-            .expect_line(0, &format!("{line} --keyspace {keyspace}"))
-            .await;
-    }
 }
 
 async fn wait_until_following(cluster: &Cluster) {
     wait_until("the link to follow", REPLICATION_TIMEOUT, async || {
-        let list = cluster
-            .expect_line(0, "link list --output json")
-            .await
-            .json();
+        let list = cluster.expect(0, "link list --output json").await.json();
         list["links"][0]["state"] == "following"
     })
     .await;
@@ -138,22 +124,24 @@ async fn copy_follows_despite_idle_ranges_and_its_own_rules() {
     let create = "keyspace create k --mode strong --partitioning hash(4) --history 24h";
     let index = "index create by-value --on value --unique";
     let lower = "keyspace alter k --key-max-bytes 1";
-    run_all(&east, "k", &[create, "put above-limit same", lower]).await;
+    east.keyspace("k")
+        .run_all(&[create, "put above-limit same", lower])
+        .await;
     let alter = "keyspace alter k --ttl 1h --key-max-bytes 2 --value-max-bytes 3 --quota 4";
-    run_all(&west, "k", &[create, index, alter]).await;
+    west.keyspace("k").run_all(&[create, index, alter]).await;
     let overwrite = format!(
         "link create east {} --overwrite",
         east.endpoints().join(",")
     );
-    run_all(&west, "k", &[&overwrite]).await;
+    west.keyspace("k").run_all(&[&overwrite]).await;
     wait_until_following(&west).await;
-    west.expect_line(2, "keyspace alter k --history 0").await;
-    run_all(&east, "k", &["put b same"]).await;
+    west.expect(2, "keyspace alter k --history 0").await;
+    east.keyspace("k").run_all(&["put b same"]).await;
     wait_for_contents(&west, "k", &["above-limit=same", "b=same"]).await;
     let copied = west.client().keyspace("k").unwrap().get("b").await.unwrap();
     assert_eq!(copied.entry.unwrap().expires_at, None);
 
-    west.expect_line(0, "link promote east --yes").await;
+    west.expect(0, "link promote east --yes").await;
     let refused = west.run(&["put", "c", "long", "--keyspace", "k"]).await;
     assert!(refused.stderr.contains("limit of 3"), "{refused:?}");
     wait_until(
@@ -182,28 +170,32 @@ async fn copy_ends_keys_as_its_source_does() {
         "put unlocked v",
         "put locked v --lease a",
     ];
-    run_all(&east, "k", &[create, "lease grant 3600 --id a"]).await;
-    run_all(&east, "k", &source).await;
+    east.keyspace("k")
+        .run_all(&[create, "lease grant 3600 --id a"])
+        .await;
+    east.keyspace("k").run_all(&source).await;
     let copy = [
         "put kept v --ttl 1h",
         "put timed v",
         "put unlocked v --lease b",
         "put locked v",
     ];
-    run_all(&west, "k", &[create, "lease grant 3600 --id b"]).await;
-    run_all(&west, "k", &copy).await;
+    west.keyspace("k")
+        .run_all(&[create, "lease grant 3600 --id b"])
+        .await;
+    west.keyspace("k").run_all(&copy).await;
     let overwrite = format!(
         "link create east {} --overwrite",
         east.endpoints().join(",")
     );
-    run_all(&west, "k", &[&overwrite]).await;
+    west.keyspace("k").run_all(&[&overwrite]).await;
     wait_until_following(&west).await;
     let client = west.client().keyspace("k").unwrap();
     for (key, expires) in [("kept", false), ("timed", true)] {
         let entry = client.get(key).await.unwrap().entry.unwrap();
         assert_eq!(entry.expires_at.is_some(), expires, "{key}");
     }
-    west.expect_line(2, "lease revoke a --keyspace k").await;
+    west.expect(2, "lease revoke a --keyspace k").await;
 
     // The holder renews its lock only in the source. The lock outlives its TTL in the copy.
     let holder = east.client().keyspace("k").unwrap();
@@ -211,17 +203,14 @@ async fn copy_ends_keys_as_its_source_does() {
     let _lock = lock.await.unwrap().unwrap();
     let mut expected = vec!["kept=v", "lock=v", "locked=v", "timed=v", "unlocked=v"];
     wait_for_contents(&west, "k", &expected).await;
-    run_all(&east, "k", &["put clock v --ttl 3s"]).await;
+    east.keyspace("k").run_all(&["put clock v --ttl 3s"]).await;
     wait_for_contents(&west, "k", &[&["clock=v"], &expected[..]].concat()).await;
     wait_for_contents(&west, "k", &expected).await;
 
     east.node(1).kill();
-    run_all(
-        &west,
-        "k",
-        &["link promote east --yes", "get lock", "lease revoke a"],
-    )
-    .await;
+    west.keyspace("k")
+        .run_all(&["link promote east --yes", "get lock", "lease revoke a"])
+        .await;
     west.run(&["lease", "revoke", "b", "--keyspace", "k"]).await;
     expected.retain(|entry| !entry.starts_with("lock"));
     wait_for_contents(&west, "k", &expected).await;
@@ -232,27 +221,21 @@ async fn copy_ends_keys_as_its_source_does() {
 async fn copy_revokes_leases_that_ended_in_its_source() {
     let east = Cluster::start(1).await;
     let west = east.start_another(1).await;
-    run_all(
-        &east,
-        "k",
-        &["keyspace create k --mode strong --partitioning hash(4)"],
-    )
-    .await;
+    east.keyspace("k")
+        .run_all(&["keyspace create k --mode strong --partitioning hash(4)"])
+        .await;
     for id in ["a", "b"] {
-        run_all(
-            &east,
-            "k",
-            &[
+        east.keyspace("k")
+            .run_all(&[
                 &format!("lease grant 3600 --id {id}"),
                 &format!("put {id} v --lease {id}"),
-            ],
-        )
-        .await;
+            ])
+            .await;
     }
     link(&west, &east, "k").await;
     wait_for_contents(&west, "k", &["a=v", "b=v"]).await;
-    run_all(&west, "k", &["lease show a"]).await;
-    run_all(&east, "k", &["lease revoke a"]).await;
+    west.keyspace("k").run_all(&["lease show a"]).await;
+    east.keyspace("k").run_all(&["lease revoke a"]).await;
     wait_until("the lease to be revoked", REPLICATION_TIMEOUT, async || {
         west.run(&["lease", "show", "a", "--keyspace", "k"])
             .await
@@ -260,7 +243,7 @@ async fn copy_revokes_leases_that_ended_in_its_source() {
             == 3
     })
     .await;
-    run_all(&west, "k", &["lease show b", "get b"]).await;
+    west.keyspace("k").run_all(&["lease show b", "get b"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -275,35 +258,36 @@ async fn restored_counters_are_not_counted_twice() {
             .await;
         }
     };
-    run_all(
-        &east,
-        "k",
-        &[
+    east.keyspace("k")
+        .run_all(&[
             "keyspace create k --mode eventual --conflict counter",
             "incr n 100",
-        ],
-    )
-    .await;
+        ])
+        .await;
     link(&west, &east, "k").await;
-    run_all(&west, "k", &["incr n 5"]).await;
+    west.keyspace("k").run_all(&["incr n 5"]).await;
     wait_for_total("105").await;
     let saved = east.dir().join("saved");
     let [save, restore] =
         ["create", "restore"].map(|verb| format!("backup {verb} {}", saved.display()));
-    run_all(&east, "k", &[&save, "keyspace drop k --yes", &restore]).await;
-    west.expect_line(0, "link drop east --yes").await;
+    east.keyspace("k")
+        .run_all(&[&save, "keyspace drop k --yes", &restore])
+        .await;
+    west.expect(0, "link drop east --yes").await;
     let create = format!(
         "link create east {} --keyspace k",
         east.endpoints().join(",")
     );
-    let refused = west.expect_line(2, &create).await;
+    let refused = west.expect(2, &create).await;
     assert!(refused.stderr.contains("--force"), "{refused:?}");
 
     // As the error advises. Afterwards these two keyspaces can be linked again at any time.
-    run_all(&west, "k", &["keyspace drop k --yes"]).await;
+    west.keyspace("k").run_all(&["keyspace drop k --yes"]).await;
     link(&west, &east, "k").await;
     wait_for_total("105").await;
-    run_all(&west, "k", &["link drop east --yes", "incr n 1"]).await;
+    west.keyspace("k")
+        .run_all(&["link drop east --yes", "incr n 1"])
+        .await;
     link(&west, &east, "k").await;
     wait_for_total("106").await;
 }
@@ -315,7 +299,7 @@ async fn outage_longer_than_history_transfers_only_differences() {
     for mode in ["strong", "mixed"] {
         let east = Cluster::start(1).await;
         let mut west = east.start_another(1).await;
-        east.expect_line(0, &format!("keyspace create k --mode {mode} --history 1s"))
+        east.expect(0, &format!("keyspace create k --mode {mode} --history 1s"))
             .await;
         let client = east.client().keyspace("k").unwrap();
         for key in 0..KEYS {
@@ -323,11 +307,11 @@ async fn outage_longer_than_history_transfers_only_differences() {
         }
         link(&west, &east, "k").await;
         let are_equal = async |west: &Cluster| {
-            let east_contents = east.expect_line(0, "scan --keyspace k").await.stdout;
+            let east_contents = east.expect(0, "scan --keyspace k").await.stdout;
             west.run(&["scan", "--keyspace", "k"]).await.stdout == east_contents
         };
         let received = async |west: &Cluster| {
-            let list = west.expect_line(0, "link list --output json").await.json();
+            let list = west.expect(0, "link list --output json").await.json();
             list["links"][0]["keys_received"].as_u64().unwrap_or(0)
         };
         wait_until("all keys", REPLICATION_TIMEOUT, async || {
@@ -337,9 +321,9 @@ async fn outage_longer_than_history_transfers_only_differences() {
         let before = received(&west).await;
 
         west.node(1).kill();
-        let changed = east.expect_line(0, "put 1 new --keyspace k").await.text();
-        east.expect_line(0, "delete 2 --keyspace k").await;
-        east.expect_line(0, "put added new --keyspace k").await;
+        let changed = east.expect(0, "put 1 new --keyspace k").await.text();
+        east.expect(0, "delete 2 --keyspace k").await;
+        east.expect(0, "put added new --keyspace k").await;
         wait_until("the history to expire", REPLICATION_TIMEOUT, async || {
             let past = ["get", "1", "--keyspace", "k", "--at", &changed];
             east.run(&past).await.stderr.contains("garbage-collected")
@@ -352,17 +336,14 @@ async fn outage_longer_than_history_transfers_only_differences() {
         })
         .await;
         assert_eq!(received(&west).await - before, 3, "{mode}");
-        assert_eq!(
-            east.expect_line(0, "get 1 --keyspace k").await.text(),
-            "new"
-        );
+        assert_eq!(east.expect(0, "get 1 --keyspace k").await.text(), "new");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn link_to_secure_cluster_has_its_token_permissions() {
     let mut west = Cluster::start(1).await;
-    let east = DevCluster::start(&west.dir().join("east"), &["--secure"]).await;
+    let mut east = Dev::start("--nodes 1 --secure").await;
     for line in [
         "keyspace create orders --mode strong",
         "keyspace create carts --mode mixed",
@@ -373,11 +354,11 @@ async fn link_to_secure_cluster_has_its_token_permissions() {
         "role grant linked --keyspace carts read",
         "user add west --role linked",
     ] {
-        east.expect_success(None, line).await;
+        east.expect(0, line).await;
     }
-    let token = east.expect_success(None, "token create west").await.text();
-    let endpoint = east.ready["endpoints"][0].as_str().unwrap();
-    let ca = Path::new(east.ready["certs"].as_str().unwrap()).join("ca.crt");
+    let token = east.expect(0, "token create west").await.text();
+    let endpoint = &east.endpoints[0];
+
     let links = west.node(1).dir.join("links");
     let create = async |name: &str| {
         west.run(&["link", "create", name, endpoint, "--keyspace", name])
@@ -388,7 +369,7 @@ async fn link_to_secure_cluster_has_its_token_permissions() {
     for name in ["orders", "carts"] {
         let dir = links.join(name);
         fs::create_dir_all(&dir).unwrap();
-        fs::copy(&ca, dir.join("ca.crt")).unwrap();
+        fs::copy(east.ca(), dir.join("ca.crt")).unwrap();
         // With a byte order mark and CRLF, as a Windows editor would save it.
         fs::write(dir.join("token"), format!("\u{feff}{token}\r\n")).unwrap();
     }
@@ -398,14 +379,14 @@ async fn link_to_secure_cluster_has_its_token_permissions() {
 
     let refused = create("carts").await;
     assert!(refused.stderr.contains("admin"), "{refused:?}");
-    east.expect_success(None, "role grant linked --keyspace carts read,admin")
+    east.expect(0, "role grant linked --keyspace carts read,admin")
         .await;
     let created = create("carts").await;
     assert_eq!(created.code, 0, "{created:?}");
     wait_for_contents(&west, "carts", &["b=2"]).await;
-    west.expect_line(0, "put c 3 --keyspace carts").await;
+    west.expect(0, "put c 3 --keyspace carts").await;
     wait_until("reverse replication", REPLICATION_TIMEOUT, async || {
-        let keys = east.expect_success(None, "scan --keyspace carts").await;
+        let keys = east.expect(0, "scan --keyspace carts").await;
         keys.text() == "b\t2\nc\t3"
     })
     .await;

@@ -11,6 +11,8 @@ use quorate_client::{Client, ScanOptions};
 use quorate_types::Effect;
 use tokio::task::JoinHandle;
 
+use crate::harness::wait_until;
+
 /// Number of keys that each writer overwrites in turn, in addition to the keys it writes once.
 const KEYS_REWRITTEN: u64 = 10;
 /// Pause after a failed write, to avoid flooding a cluster that is down.
@@ -65,6 +67,12 @@ impl Load {
     /// Writes acknowledged so far.
     pub fn acknowledged(&self) -> u64 {
         self.acknowledged.load(Ordering::Acquire)
+    }
+
+    /// Waits until `count` more writes have been acknowledged.
+    pub async fn wait_for_writes(&self, description: &str, count: u64, timeout: Duration) {
+        let goal = self.acknowledged() + count;
+        wait_until(description, timeout, async || self.acknowledged() >= goal).await;
     }
 
     /// Stops the writers and returns all of their writes.

@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, ClientOptions, HeldLock};
+use quorate_client::{Client, HeldLock};
 use tokio::task::JoinHandle;
 
-use crate::harness::{Cluster, READY_TIMEOUT, count_from_env, wait_until};
+use crate::harness::{Cluster, READY_TIMEOUT, count_from_env, retry, wait_until};
 
 const LOCK: &str = "gate";
 const TTL: Duration = Duration::from_secs(20);
@@ -18,14 +18,8 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Connects to the keyspace `jobs`, preferring the endpoint at the given index.
 fn client(cluster: &Cluster, first_endpoint: usize) -> Client {
-    let mut endpoints = cluster.endpoints();
-    endpoints.rotate_left(first_endpoint);
-    Client::connect(ClientOptions {
-        endpoints,
-        keyspace: "jobs".to_owned(),
-        ..ClientOptions::default()
-    })
-    .unwrap()
+    let client = cluster.client_preferring(first_endpoint);
+    client.keyspace("jobs").unwrap()
 }
 
 async fn acquire(client: &Client) -> HeldLock {
@@ -40,21 +34,25 @@ fn spawn_waiter(client: Client) -> JoinHandle<(HeldLock, Instant)> {
 
 /// Waits for the lock holder's own watch to open, and returns the number of watches per node.
 async fn wait_for_holder_watch(cluster: &Cluster) -> Vec<(u64, u64)> {
-    let mut open = Vec::new();
-    wait_until("the holder's watch", READY_TIMEOUT, async || {
-        open = cluster.watches().await;
-        open.iter().map(|(_, open)| open).sum::<u64>() == 1
+    retry("the holder's watch", READY_TIMEOUT, async || {
+        let open = cluster.watches().await;
+        let total: u64 = open.iter().map(|(_, open)| open).sum();
+        (total == 1).then_some(open).ok_or(total)
     })
-    .await;
-    open
+    .await
 }
 
-/// Returns the node that serves more watches than before, which is the one serving the waiter.
-async fn node_with_new_watch(cluster: &Cluster, before: &[(u64, u64)]) -> Option<u64> {
-    let open = cluster.watches().await;
-    let mut both = open.iter().zip(before);
-    let increased = both.find(|((_, now), (_, before))| now > before);
-    increased.map(|((node, _), _)| *node)
+/// Waits for a node to serve more watches than before, and returns it. It is the one serving the waiter.
+async fn wait_for_new_watch(cluster: &Cluster, before: &[(u64, u64)]) -> u64 {
+    retry("the waiter's watch", READY_TIMEOUT, async || {
+        let open = cluster.watches().await;
+        let increased = open
+            .iter()
+            .zip(before)
+            .find(|(now, before)| now.1 > before.1);
+        increased.map(|((node, _), _)| *node).ok_or(open)
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -69,10 +67,7 @@ async fn waiter_is_notified_when_lock_is_released() {
         let held = acquire(&one).await;
         let before = wait_for_holder_watch(&cluster).await;
         let waiter = spawn_waiter(other.clone());
-        wait_until("the waiter's watch", READY_TIMEOUT, async || {
-            node_with_new_watch(&cluster, &before).await.is_some()
-        })
-        .await;
+        wait_for_new_watch(&cluster, &before).await;
         let released_at = Instant::now();
         held.unlock().await.unwrap();
         let (held, acquired_at) = waiter.await.unwrap();
@@ -96,19 +91,14 @@ async fn waiter_is_notified_when_lock_is_released() {
 async fn waiter_acquires_lock_after_its_watch_node_is_killed() {
     let mut cluster = Cluster::start(3).await;
     cluster
-        .expect_line(0, "keyspace create jobs --mode strong")
+        .expect(0, "keyspace create jobs --mode strong")
         .await;
     let (one, other) = (client(&cluster, 0), client(&cluster, 1));
     let held = acquire(&one).await;
     let before = wait_for_holder_watch(&cluster).await;
     let waiter = spawn_waiter(other);
-    let mut node = None;
-    wait_until("the waiter's watch", READY_TIMEOUT, async || {
-        node = node_with_new_watch(&cluster, &before).await;
-        node.is_some()
-    })
-    .await;
-    cluster.node(node.unwrap()).kill();
+    let node = wait_for_new_watch(&cluster, &before).await;
+    cluster.node(node).kill();
     held.unlock().await.unwrap();
     let (held, _) = tokio::time::timeout(TIMEOUT, waiter)
         .await

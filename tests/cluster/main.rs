@@ -11,7 +11,12 @@
 mod browser;
 #[path = "../../jepsen/lab/tests/chromium/mod.rs"]
 mod chromium;
+mod cli;
+mod dev;
+mod files;
 mod harness;
+mod http;
+mod lab_run;
 mod load;
 mod proxy;
 mod tools;

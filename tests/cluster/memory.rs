@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, ReadOptions, WriteOptions};
+use quorate_client::{Client, WriteOptions};
 
 use crate::eventual::{KEYSPACE, create_eventual_keyspace};
-use crate::harness::{Cluster, count_from_env, wait_until};
+use crate::harness::{Cluster, count_from_env, read_at, retry, write_at};
 
 const CLIENTS: u64 = 8;
 /// Default number of rounds. Set `QUORATE_ROUNDS=20` for a long run.
@@ -35,9 +35,8 @@ async fn put_until_stopped(
         }
         let key = format!("{prefix}/{count}");
         let options = WriteOptions {
-            ladder: Some(level.parse().unwrap()),
             timeout: Some(Duration::from_millis(300)),
-            ..WriteOptions::default()
+            ..write_at(level)
         };
         let put = client.put_with(key.clone(), "value", options).await;
         if put.is_ok() {
@@ -53,20 +52,11 @@ async fn lost_write_ages(
     acknowledged: AcknowledgedWrites,
     killed_at: Instant,
 ) -> Vec<Duration> {
-    let all = || ReadOptions {
-        ladder: Some("eventual:all".parse().unwrap()),
-        ..ReadOptions::default()
-    };
     let mut lost = Vec::new();
     for (key, acknowledged_at) in acknowledged {
-        let mut found = false;
-        wait_until("all replicas to reply", READ_TIMEOUT, async || {
-            let got = client.get_with(key.clone(), all()).await;
-            found = got.as_ref().is_ok_and(|got| got.entry.is_some());
-            got.is_ok()
-        })
-        .await;
-        if !found {
+        let get = || client.get_with(key.clone(), read_at("eventual:all"));
+        let got = retry("all replicas to reply", READ_TIMEOUT, get).await;
+        if got.entry.is_none() {
             lost.push(killed_at.saturating_duration_since(acknowledged_at));
         }
     }
@@ -93,21 +83,14 @@ async fn write_then_kill_all(
     let clients: Vec<_> = clients.collect();
     tokio::time::sleep(LOAD_DURATION).await;
     let killed_at = Instant::now();
-    let pids: Vec<u32> = cluster
-        .ids()
-        .into_iter()
-        .map(|id| cluster.node(id).pid())
-        .collect();
-    pids.into_iter()
-        .for_each(|pid| crate::harness::signal(pid, "KILL"));
+    cluster.signal_all("KILL");
     stop.store(true, Ordering::Relaxed);
     let mut acknowledged = Vec::new();
     for client in clients {
         acknowledged.extend(client.await.unwrap());
     }
     for id in cluster.ids() {
-        cluster.node(id).kill();
-        cluster.node(id).start();
+        cluster.node(id).restart();
     }
     cluster.ready().await;
     let count = acknowledged.len();

@@ -19,10 +19,7 @@ async fn start_four_nodes() -> Cluster {
 async fn node_is_drained_under_load_and_removed() {
     let mut cluster = start_four_nodes().await;
     let load = Load::start(vec![cluster.client(), cluster.client()], "load/");
-    wait_until("writes", WAIT_TIMEOUT, async || {
-        load.acknowledged() >= WRITES
-    })
-    .await;
+    load.wait_for_writes("writes", WRITES, WAIT_TIMEOUT).await;
     let drained_node = cluster.leader().await;
     let id = drained_node.to_string();
     let early = cluster.expect(4, &["node", "remove", &id]).await;
@@ -57,8 +54,7 @@ async fn manual_replica_move_survives_restart_of_both_nodes() {
     let moved = cluster.expect(0, &move_args).await;
     assert!(moved.text().contains("to node 4"), "{moved:?}");
     for id in [1, 4] {
-        cluster.node(id).kill();
-        cluster.node(id).start();
+        cluster.node(id).restart();
     }
     cluster.ready().await;
     cluster.client().put("between", "v").await.unwrap();

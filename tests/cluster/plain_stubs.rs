@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use quorate_proto::v1::{self, kv_client::KvClient, watch_client::WatchClient};
-use tokio::io::AsyncWriteExt;
 use tonic::transport::Channel;
 
 use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
+use crate::http::fetch;
 
 async fn channel(cluster: &Cluster) -> Channel {
     let endpoint = Channel::from_shared(format!("http://{}", cluster.endpoints()[0]));
@@ -45,7 +45,7 @@ macro_rules! all_pages {
 async fn default_pages_fit_in_a_default_message() {
     let cluster = Cluster::start(1).await;
     let (client, mut kv) = (cluster.client(), KvClient::new(channel(&cluster).await));
-    cluster.expect_line(0, "index create by_n --on $.n").await;
+    cluster.expect(0, "index create by_n --on $.n").await;
     let value = Bytes::from(format!(r#"{{"n":1,"rest":"{}"}}"#, "x".repeat(1_000_000)));
     let keys = ["k1", "k2", "k3", "k4", "k5"];
     for key in keys.into_iter().chain(["k1"; 4]) {
@@ -72,7 +72,7 @@ async fn default_pages_fit_in_a_default_message() {
     }
 
     cluster
-        .expect_line(0, "keyspace create wide --partitioning hash(8)")
+        .expect(0, "keyspace create wide --partitioning hash(8)")
         .await;
     let wide = client.keyspace("wide").unwrap();
     for number in 0..40 {
@@ -91,7 +91,7 @@ async fn default_pages_fit_in_a_default_message() {
 async fn a_field_takes_effect_or_is_reported() {
     let cluster = Cluster::start(1).await;
     cluster
-        .expect_line(0, "keyspace create loose --mode eventual")
+        .expect(0, "keyspace create loose --mode eventual")
         .await;
     let mut kv = KvClient::new(channel(&cluster).await);
     let mut receipt_of = async |keyspace: &str, consistency: Option<v1::Consistency>| {
@@ -196,13 +196,8 @@ async fn slow_requests_are_logged_with_their_trace_at_a_limited_rate() {
         )
     };
 
-    let address = cluster.node(1).http;
-    let request = format!(
-        "GET /v1/kv/k?timeout=500ms HTTP/1.1\r\nhost: {address}\r\ntraceparent: {}\r\n\r\n",
-        trace(1)
-    );
-    let mut http = tokio::net::TcpStream::connect(address).await.unwrap();
-    http.write_all(request.as_bytes()).await.unwrap();
+    let (http, header) = (cluster.node(1).http, format!("traceparent: {}", trace(1)));
+    fetch(http, "GET /v1/kv/k?timeout=500ms", &[&header]).await;
     wait_until("the line of a failure", READY_TIMEOUT, async || {
         lines(&trace(1)).len() == 1
     })

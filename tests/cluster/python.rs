@@ -1,6 +1,7 @@
 //! A client without any Quorate code: Python's grpcio, which discovers the services by reflection.
 
-use crate::harness::{Cluster, run_to_completion};
+use crate::cli::expect_success;
+use crate::harness::Cluster;
 
 const SCRIPT: &str = include_str!("reflection.py");
 const MODULES: &str = "grpc, grpc_reflection.v1alpha.proto_reflection_descriptor_database";
@@ -12,8 +13,7 @@ async fn python_needs_nothing_but_reflection() {
     let cluster = Cluster::start(3).await;
     let mut command = tokio::process::Command::new(&python);
     command.args(["-c", SCRIPT, &cluster.endpoints()[0]]);
-    let ran = run_to_completion(command, b"").await;
-    assert_eq!(ran.code, 0, "{ran:?}");
+    expect_success(command).await;
     assert_eq!(
         cluster.expect(0, &["get", "from-python"]).await.text(),
         "hello"

@@ -8,7 +8,7 @@ use quorate_client::{
 };
 use quorate_types::{PrefixQuota, Reason};
 
-use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
+use crate::harness::{Cluster, READY_TIMEOUT, retry, wait_until};
 
 const WRITERS: usize = 8;
 const KEYS_PER_WRITER: usize = 12;
@@ -36,42 +36,39 @@ async fn prefix_quota_is_enforced() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quota_counts_the_keys_of_all_ranges() {
     let cluster = Cluster::start(3).await;
-    cluster.expect_line(0, "upgrade finish").await;
+    cluster.expect(0, "upgrade finish").await;
     cluster
-        .expect_line(0, "keyspace create strong --mode strong")
+        .expect(0, "keyspace create strong --mode strong")
         .await;
     for (keyspace, quota) in [
         ("default", "config quota set app --max-keys 3"),
         ("strong", "keyspace alter strong --quota 3500"),
     ] {
-        let run = async |code, line: &str| {
-            let line = format!("{line} --keyspace {keyspace}");
-            cluster.expect_line(code, &line).await
-        };
+        let cli = cluster.keyspace(keyspace);
         let value = "v".repeat(1_000);
         for line in ["range split app/b", "range split app/c"] {
-            run(0, line).await;
+            cli.expect(0, line).await;
         }
         for key in ["a", "b", "c"] {
-            run(0, &format!("put app/{key} {value}")).await;
+            cli.expect(0, &format!("put app/{key} {value}")).await;
         }
-        run(0, quota).await;
+        cli.expect(0, quota).await;
         // Replacing a value is allowed at the limit.
-        run(0, &format!("put app/a {value}")).await;
-        run(1, &format!("put app/d {value}")).await;
-        run(0, "range split app/d").await;
-        run(1, &format!("put app/d {value}")).await;
-        assert_eq!(run(0, "get app/c").await.text(), value);
+        cli.expect(0, &format!("put app/a {value}")).await;
+        cli.expect(1, &format!("put app/d {value}")).await;
+        cli.expect(0, "range split app/d").await;
+        cli.expect(1, &format!("put app/d {value}")).await;
+        assert_eq!(cli.expect(0, "get app/c").await.text(), value);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_split_keyspace_gets_a_quota_while_a_node_is_down() {
     let mut cluster = Cluster::start(3).await;
-    cluster.expect_line(0, "upgrade finish").await;
-    cluster.expect_line(0, "range split app/m").await;
+    cluster.expect(0, "upgrade finish").await;
+    cluster.expect(0, "range split app/m").await;
     for line in ["put app/a 1", "put app/z 1"] {
-        cluster.expect_line(0, line).await;
+        cluster.expect(0, line).await;
     }
     cluster.node(3).kill();
     let quota = PrefixQuota {
@@ -83,32 +80,24 @@ async fn a_split_keyspace_gets_a_quota_while_a_node_is_down() {
         ..KeyspaceChange::default()
     };
     let admin = cluster.client().admin();
-    wait_until("the quota to be saved", READY_TIMEOUT, async || {
-        admin
-            .alter_keyspace("default", change.clone())
-            .await
-            .is_ok()
-    })
-    .await;
+    let alter = || admin.alter_keyspace("default", change.clone());
+    retry("the quota to be saved", READY_TIMEOUT, alter).await;
     wait_until("the quota to be shown", READY_TIMEOUT, async || {
         let shown = cluster.run(&["config", "quota", "show", "app"]).await;
         shown.code == 0 && shown.text().contains("2 of 1")
     })
     .await;
-    wait_until("the quota to be dropped", READY_TIMEOUT, async || {
-        cluster.run(&["config", "quota", "drop", "app"]).await.code == 0
-    })
-    .await;
+    cluster.wait_for_success("config quota drop app").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prefix_quota_limits_configuration_history() {
     let cluster = Cluster::start(1).await;
-    cluster.expect_line(0, "upgrade finish").await;
+    cluster.expect(0, "upgrade finish").await;
     cluster
-        .expect_line(0, "config quota set app --max-keys 3 --max-bytes 1000")
+        .expect(0, "config quota set app --max-keys 3 --max-bytes 1000")
         .await;
-    let shown = cluster.expect_line(0, "config quota show -o json").await;
+    let shown = cluster.expect(0, "config quota show -o json").await;
     assert_eq!(shown.lines().len(), 1, "{shown:?}");
     let client = cluster.client();
     let apply = async |number: u8, keep_steps: u64| {
@@ -274,8 +263,7 @@ async fn check_concurrent_writers(cluster: &mut Cluster) {
     let all = accepted.load(Ordering::Relaxed) + refused.load(Ordering::Relaxed);
     assert_eq!(all, WRITERS * KEYS_PER_WRITER);
 
-    let leader = cluster.leader().await;
-    cluster.node(leader).kill();
+    let leader = cluster.kill_leader().await;
     let client = cluster.client();
     wait_until(
         "the quota after failover",

@@ -9,7 +9,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts one node in each of the given regions, with extra arguments.
 async fn start_in_regions(regions: [&str; 3], extra_args: &[&str]) -> Cluster {
-    let mut cluster = Cluster::launch(0);
+    let mut cluster = Cluster::empty();
     let nodes = Vec::from_iter(
         (1..)
             .zip(regions)
@@ -36,22 +36,22 @@ async fn start_in_regions(regions: [&str; 3], extra_args: &[&str]) -> Cluster {
 async fn leaders_move_to_preferred_region_and_serve_lease_reads() {
     let mut cluster = start_in_regions(REGIONS, &[]).await;
     cluster
-        .expect_line(
+        .expect(
             0,
             "keyspace create k --survive region --leaders us --lease-reads 200ms",
         )
         .await;
-    cluster.expect_line(0, "put a 1 --keyspace k").await;
+    cluster.expect(0, "put a 1 --keyspace k").await;
     let receipt = async |cluster: &Cluster, node: usize, level: &str| {
         let endpoint = &cluster.endpoints()[node - 1];
         let line = format!(
             "get a --keyspace k --level {level} --endpoints {endpoint} --receipt --output json"
         );
-        cluster.run(&Vec::from_iter(line.split(' '))).await.json()["receipt"].clone()
+        cluster.run(&line).await.json()["receipt"].clone()
     };
     for (node, region) in [(2, "us"), (3, "asia")] {
         cluster
-            .expect_line(0, &format!("keyspace alter k --leaders {region}"))
+            .expect(0, &format!("keyspace alter k --leaders {region}"))
             .await;
         wait_until("a local read lease", SETTLE_TIMEOUT, async || {
             let read_receipt = receipt(&cluster, node, "linearizable").await;
@@ -61,10 +61,7 @@ async fn leaders_move_to_preferred_region_and_serve_lease_reads() {
         })
         .await;
     }
-    let explained = cluster
-        .expect_line(0, "explain a --keyspace k")
-        .await
-        .text();
+    let explained = cluster.expect(0, "explain a --keyspace k").await.text();
     assert!(
         explained.contains("survives the loss of a region; leaders are in asia"),
         "{explained}"
@@ -75,7 +72,7 @@ async fn leaders_move_to_preferred_region_and_serve_lease_reads() {
     cluster.node(3).kill();
     let endpoint = &cluster.endpoints()[0];
     cluster
-        .expect_line(
+        .expect(
             0,
             &format!("put a 2 --keyspace k --level eventual:local_quorum --endpoints {endpoint}"),
         )
@@ -112,7 +109,7 @@ async fn snapshot_comes_from_same_region_or_is_rate_limited() {
     // The stopped node misses more entries than the log retains.
     let fall_behind = async |cluster: &mut Cluster, lagging_node: u64, leaders: &str| {
         let alter = format!("keyspace alter default --leaders {leaders}");
-        cluster.expect_line(0, &alter).await;
+        cluster.expect(0, &alter).await;
         wait_until("the leader to move", SETTLE_TIMEOUT, async || {
             (cluster.leader().await == 1) == (leaders == "eu")
         })

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::harness::BINARY;
+use crate::cli::BINARY;
 
 #[test]
 #[ignore = "slow; needs release"]

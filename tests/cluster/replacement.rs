@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
+use crate::harness::{Cluster, read_at, wait_for_port, wait_until};
+use crate::http::wait_for_response;
 use crate::load::{Load, check};
-use crate::ports::fetch;
 
 const WRITES: u64 = 500;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -13,10 +13,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 async fn new_node_replaces_lost_node() {
     let mut cluster = Cluster::start(3).await;
     let load = Load::start(vec![cluster.client(), cluster.client()], "load/");
-    wait_until("writes", WAIT_TIMEOUT, async || {
-        load.acknowledged() >= WRITES
-    })
-    .await;
+    load.wait_for_writes("writes", WRITES, WAIT_TIMEOUT).await;
     let ledger = load.finish().await;
 
     let lost = cluster.leader().await;
@@ -61,17 +58,8 @@ async fn check_old_node_cannot_rejoin(
     std::fs::rename(saved_dir, dir).unwrap();
     cluster.node(lost).start();
     let http = cluster.node(lost).http;
-    wait_until(
-        "the old node to report its removal",
-        READY_TIMEOUT,
-        async || {
-            std::net::TcpStream::connect(http).is_ok()
-                && fetch(http, "GET /readyz", &[])
-                    .await
-                    .contains("permanently removed")
-        },
-    )
-    .await;
+    wait_for_port(http).await;
+    wait_for_response(http, "GET /readyz", "permanently removed").await;
     let endpoint = cluster.node(lost).listen.to_string();
     let options = quorate_client::ClientOptions {
         endpoints: vec![endpoint],
@@ -79,13 +67,9 @@ async fn check_old_node_cannot_rejoin(
         ..quorate_client::ClientOptions::default()
     };
     let old = quorate_client::Client::connect(options).unwrap();
-    let stale = quorate_client::ReadOptions {
-        ladder: Some(quorate_types::Ladder::from(quorate_types::Level::Stale)),
-        ..quorate_client::ReadOptions::default()
-    };
     // It may forward requests to other nodes, but must not serve them from its own replicas.
     wait_until("the old node to stop serving", WAIT_TIMEOUT, async || {
-        match old.get_with("load/0/once-0", stale.clone()).await {
+        match old.get_with("load/0/once-0", read_at("stale")).await {
             Ok(got) => got.receipt.node.0 != lost,
             // The other nodes send no heartbeats to a removed node.
             Err(error) => error.reason() == Some(quorate_types::Reason::NoLeader),

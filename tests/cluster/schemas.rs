@@ -3,7 +3,7 @@
 use quorate_client::{Expect, Operation, Txn, WriteOptions};
 use quorate_types::Reason;
 
-use crate::harness::Cluster;
+use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 
 const SCHEMA: &str = r#"{"type":"object","required":["port"],
     "properties":{"port":{"type":"integer","maximum":65535}}}"#;
@@ -18,14 +18,10 @@ async fn schema_is_enforced_on_all_write_paths() {
     assert_eq!(ran.code, 0, "{ran:?}");
     // Each node loads the schema from the catalog.
     for endpoint in cluster.endpoints() {
-        crate::harness::wait_until(
-            "the schema at each node",
-            crate::harness::READY_TIMEOUT,
-            async || {
-                let arguments = ["put", "app/a", bad, "--endpoints", &endpoint];
-                cluster.run(&arguments).await.code == 2
-            },
-        )
+        wait_until("the schema at each node", READY_TIMEOUT, async || {
+            let arguments = ["put", "app/a", bad, "--endpoints", &endpoint];
+            cluster.run(&arguments).await.code == 2
+        })
         .await;
     }
     cluster.expect(0, &["put", "app/a", good]).await;
@@ -88,10 +84,8 @@ async fn schema_is_enforced_on_all_write_paths() {
     cluster
         .expect(3, &["config", "schema", "drop", "app/"])
         .await;
-    crate::harness::wait_until(
-        "the schema to be gone",
-        crate::harness::READY_TIMEOUT,
-        async || client.put("app/a", bad).await.is_ok(),
-    )
+    wait_until("the schema to be gone", READY_TIMEOUT, async || {
+        client.put("app/a", bad).await.is_ok()
+    })
     .await;
 }

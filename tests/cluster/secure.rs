@@ -16,9 +16,8 @@ use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request, Status};
 
-use crate::harness::{
-    BINARY, Cluster, CommandOutput, READY_TIMEOUT, quorate_command, run_to_completion, wait_until,
-};
+use crate::cli::{BINARY, Cli, CommandOutput, run_to_completion};
+use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 use crate::load::{Load, WriteOutcome};
 
 /// Number of writes that must succeed between two certificate changes.
@@ -83,11 +82,8 @@ async fn wait_for_reload(cluster: &Cluster, load: &Load, reloads: usize) {
         })
         .await;
     }
-    let goal = load.acknowledged() + WRITES_PER_STEP;
-    wait_until("writes", READY_TIMEOUT, async || {
-        load.acknowledged() >= goal
-    })
-    .await;
+    load.wait_for_writes("writes", WRITES_PER_STEP, READY_TIMEOUT)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -146,17 +142,14 @@ async fn invalid_files_keep_previous_certificates_in_use() {
     let original = fs::read(&path).unwrap();
     fs::write(&path, &original[..original.len() / 2]).unwrap();
     cluster.node(1).signal("HUP");
-    let log = async |cluster: &mut Cluster, text: &str| {
-        wait_until(text, READY_TIMEOUT, async || {
-            cluster.node(1).log_tail().contains(text)
-        })
+
+    cluster
+        .wait_for_log(1, "node.crt is truncated: it ends in the middle")
         .await;
-    };
-    log(&mut cluster, "node.crt is truncated: it ends in the middle").await;
     cluster.expect(0, &["put", "k", "v"]).await;
     fs::write(&path, &original).unwrap();
     cluster.node(1).signal("HUP");
-    log(&mut cluster, "certificates are unchanged").await;
+    cluster.wait_for_log(1, "certificates are unchanged").await;
 
     let metrics = cluster.expect(0, &["metrics", "--output", "json"]).await;
     let values = &metrics.json()["metrics"];
@@ -209,16 +202,8 @@ async fn client_tls_errors_explain_the_fix() {
     let port = endpoint.rsplit(':').next().unwrap().to_owned();
     let other = CertAuthority::new();
     let run_put = async |endpoint: &str, dir: Option<&Path>| -> CommandOutput {
-        let mut command = quorate_command();
-        command.args([
-            "put",
-            "k",
-            "v",
-            "--timeout",
-            "500ms",
-            "--endpoints",
-            endpoint,
-        ]);
+        let put = format!("put k v --timeout 500ms --endpoints {endpoint}");
+        let mut command = Cli::default().command(&put);
         command.args(dir.map(|dir| format!("--certs-dir={}", dir.display())));
         run_to_completion(command, b"").await
     };
@@ -284,8 +269,7 @@ async fn a_node_does_not_start_with_a_key_that_others_can_read() {
     let key = authority.path("node.key");
     let dir = tempfile::tempdir().unwrap();
     let start = async || {
-        let mut command = quorate_command();
-        command.args(["server", "--id=1", "--listen=127.0.0.1:0"]);
+        let mut command = Cli::default().command("server --id=1 --listen=127.0.0.1:0");
         command.arg(format!("--dir={}", dir.path().display()));
         command.arg(format!("--certs-dir={}", authority.0.path().display()));
         let running = run_to_completion(command, b"");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::harness::{Cluster, wait_until};
+use crate::harness::Cluster;
 use crate::load::{Load, check};
 
 const WRITES: u64 = 300;
@@ -15,10 +15,7 @@ async fn split_under_load_survives_restarts() {
     cluster.expect(0, &create).await;
     let client = || cluster.client().keyspace("orders").unwrap();
     let load = Load::start(vec![client(), client()], "load/");
-    wait_until("writes", WRITES_TIMEOUT, async || {
-        load.acknowledged() >= WRITES
-    })
-    .await;
+    load.wait_for_writes("writes", WRITES, WRITES_TIMEOUT).await;
     let split = async |split_key: &str| {
         let arguments = [
             "range",
@@ -45,9 +42,7 @@ async fn split_under_load_survives_restarts() {
     let ranges = client().admin().ranges("orders", false).await.unwrap();
     assert_eq!(ranges.len(), 3);
 
-    for id in 1..=3 {
-        cluster.node(id).kill();
-    }
+    cluster.kill_all();
     for id in 1..=3 {
         cluster.node(id).start();
     }

@@ -1,16 +1,18 @@
 //! Startup with unusable directories or ports: the node names the problem, exits, and changes nothing.
 
 use std::path::Path;
+use std::sync::Arc;
 
-use crate::harness::{
-    BINARY, Cluster, CommandOutput, READY_TIMEOUT, free_address, quorate_command,
-    run_to_completion, wait_until,
-};
+use rustix::process::Signal;
+
+use crate::cli::{Cli, CommandOutput, run_to_completion};
+use crate::dev::Dev;
+use crate::harness::{Cluster, free_address};
 
 /// Runs a server with these arguments and asserts that it refuses to start.
 async fn expect_startup_failure(arguments: &[String]) -> CommandOutput {
-    let mut command = quorate_command();
-    command.arg("server").args(arguments);
+    let mut command = Cli::default().command("server");
+    command.args(arguments);
     let output = run_to_completion(command, b"").await;
     assert!([1, 2].contains(&output.code), "{arguments:?}: {output:?}");
     output
@@ -93,8 +95,8 @@ async fn corrupt_log_exits_with_code_7() {
     let offset = bytes.windows(value.len()).position(|bytes| bytes == value);
     bytes[offset.unwrap()] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
-    let mut command = quorate_command();
-    command.arg("server").args(arguments(1, &dir, "test"));
+    let mut command = Cli::default().command("server");
+    command.args(arguments(1, &dir, "test"));
     let output = run_to_completion(command, b"").await;
     assert_eq!(output.code, 7, "{output:?}");
 }
@@ -113,47 +115,29 @@ async fn unwritable_dir_is_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_local_cluster_starts_stops_and_keeps_its_data() {
-    let dir = tempfile::tempdir().unwrap();
-    let ready = dir.path().join("ready.json");
+    let dir = Arc::new(tempfile::tempdir().unwrap());
     let mut revision = String::new();
     for round in 0..2 {
-        let mut dev = tokio::process::Command::new(BINARY);
-        dev.args(["dev", "--port", "0", "--dir"])
-            .arg(dir.path().join("data"))
-            .arg("--ready-file")
-            .arg(&ready)
-            .stdout(std::process::Stdio::null())
-            .stderr(std::process::Stdio::null())
-            .kill_on_drop(true);
         let started = std::time::Instant::now();
-        let mut child = dev.spawn().unwrap();
-        wait_until("the ready file", READY_TIMEOUT, async || ready.exists()).await;
+        let mut dev = Dev::start_in(dir.clone(), "--port 0 --dir data").await;
         eprintln!("dev is ready after {:.0?}", started.elapsed());
-        let file = std::fs::read(&ready).unwrap();
-        let file: serde_json::Value = serde_json::from_slice(&file).unwrap();
-        assert_eq!(file["nodes"].as_array().unwrap().len(), 3);
-        let endpoints: Vec<_> = file["endpoints"].as_array().unwrap().iter().collect();
-        let endpoints: Vec<_> = endpoints.iter().map(|e| e.as_str().unwrap()).collect();
-        let mut command = quorate_command();
-        command.env("QUORATE_ENDPOINTS", endpoints.join(","));
+        assert_eq!(dev.ready["nodes"].as_array().unwrap().len(), 3);
         if round == 0 {
-            let put = run_to_completion(with_args(command, &["put", "k", "v"]), b"").await;
-            assert_eq!(put.code, 0, "{put:?}");
-            revision = put.text();
+            revision = dev.expect(0, "put k v").await.text();
         } else {
-            let got = run_to_completion(with_args(command, &["get", "k", "-o", "json"]), b"").await;
+            let got = dev.expect(0, "get k -o json").await;
             assert_eq!(got.json()["revision"].to_string(), revision);
         }
-        crate::harness::signal(child.id().unwrap(), "TERM");
-        let status = child.wait().await.unwrap();
-        assert!(status.success(), "{status}");
-        for node in file["nodes"].as_array().unwrap() {
+
+        dev.stop().await;
+        for node in dev.ready["nodes"].as_array().unwrap() {
             let pid = node["pid"].as_u64().unwrap();
             assert!(
                 !Path::new(&format!("/proc/{pid}")).exists(),
                 "{pid} is still running"
             );
         }
+        let ready = dir.path().join("ready.json");
         assert!(!ready.exists(), "the ready file was not removed");
     }
 }
@@ -162,47 +146,19 @@ async fn a_local_cluster_starts_stops_and_keeps_its_data() {
 /// still shutting down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_local_cluster_starts_again_on_the_same_ports() {
-    let dir = tempfile::tempdir().unwrap();
-    let ready = dir.path().join("ready.json");
+    let dir = Arc::new(tempfile::tempdir().unwrap());
     let port = quorate_lab::ports::free_block(11).unwrap();
-    let etcd = port + 6;
-    for (round, end) in ["INT", "KILL", "TERM"].into_iter().enumerate() {
-        let mut dev = quorate_command();
-        dev.args(["dev", "--port", &port.to_string()])
-            .args(["--etcd-port", &etcd.to_string(), "--dir"])
-            .arg(dir.path().join("data"))
-            .arg("--ready-file")
-            .arg(&ready)
-            .stdout(std::process::Stdio::null());
-        let mut child = dev.spawn().unwrap();
-        wait_until("the ready file", READY_TIMEOUT, async || {
-            assert_eq!(
-                child.try_wait().unwrap(),
-                None,
-                "round {round}: dev exited early"
-            );
-            ready.exists()
-        })
-        .await;
-        let file: serde_json::Value =
-            serde_json::from_slice(&std::fs::read(&ready).unwrap()).unwrap();
-        assert_eq!(file["endpoints"][0], format!("127.0.0.1:{port}"));
-        assert_eq!(file["etcd"].as_array().unwrap().len(), 3, "{file}");
-        let mut command = quorate_command();
-        command.env("QUORATE_ENDPOINTS", format!("127.0.0.1:{port}"));
-        let put = run_to_completion(with_args(command, &["put", "k", "v"]), b"").await;
-        assert_eq!(put.code, 0, "{put:?}");
-        crate::harness::signal(child.id().unwrap(), end);
-        child.wait().await.unwrap();
-        if end == "KILL" {
-            std::fs::remove_file(&ready).unwrap();
+    let options = format!("--port {port} --etcd-port {} --dir data", port + 6);
+    for end in [Signal::INT, Signal::KILL, Signal::TERM] {
+        let mut dev = Dev::start_in(dir.clone(), &options).await;
+        assert_eq!(dev.endpoints[0], format!("127.0.0.1:{port}"));
+        assert_eq!(dev.etcd.len(), 3, "{}", dev.ready);
+        dev.at(1).expect(0, "put k v").await;
+        dev.end(end).await;
+        if end == Signal::KILL {
+            std::fs::remove_file(dir.path().join("ready.json")).unwrap();
         }
     }
-}
-
-fn with_args(mut command: tokio::process::Command, arguments: &[&str]) -> tokio::process::Command {
-    command.args(arguments);
-    command
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

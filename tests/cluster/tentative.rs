@@ -23,8 +23,7 @@ struct WatchProcess {
 
 impl WatchProcess {
     fn start(cluster: &Cluster, arguments: &[&str]) -> WatchProcess {
-        let mut command = cluster.command();
-        command.args(arguments).kill_on_drop(true);
+        let mut command = cluster.command(arguments);
         command.stdout(Stdio::piped()).stdin(Stdio::null());
         let mut child = command.spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();

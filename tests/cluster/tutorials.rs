@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::dev_partitions::Dev;
-use crate::harness::{BINARY, CommandOutput, clean_command, run_to_completion};
+use crate::cli::{BINARY, CommandOutput, run_to_completion};
+use crate::dev::Dev;
 use crate::page::{ShownCommand, Step, inline_commands, masked, steps};
 
 /// Timeout for one command, and for a read to return what the page shows.
@@ -29,7 +29,7 @@ struct Terminal {
 
 impl Terminal {
     async fn open() -> Self {
-        let dev = Dev::start(&[]).await;
+        let dev = Dev::start("").await;
         let build = dev.dir.path().join("target/release");
         std::fs::create_dir_all(&build).unwrap();
         std::os::unix::fs::symlink(BINARY, build.join("quorate")).unwrap();
@@ -45,13 +45,10 @@ impl Terminal {
         for (shown, actual) in &self.revisions {
             script = script.replace(shown, actual);
         }
-        let mut shell = clean_command("timeout");
-        let endpoint = self.dev.ready["endpoints"][0].as_str().unwrap();
+        let mut shell = self.dev.at(1).program("timeout");
         shell
             .arg(STEP_TIMEOUT.as_secs().to_string())
-            .args(["sh", "-c", &script])
-            .env("QUORATE_ENDPOINTS", endpoint)
-            .current_dir(self.dev.dir.path());
+            .args(["sh", "-c", &script]);
         run_to_completion(shell, b"").await
     }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_client::{Client, ClientOptions, WatchEvent, WatchKind, WatchOptions};
+use quorate_client::{Client, WatchEvent, WatchKind, WatchOptions};
 use quorate_proto::v1;
 use quorate_proto::v1::watch_client::WatchClient;
 use serde_json::Value;
@@ -119,15 +119,8 @@ async fn events_arrive_once_and_in_order_across_leader_and_gateway_failures() {
     let first = client.put("w/first", "").await.unwrap().revision;
     // Half of the watches start at the first revision, the rest at the current one. Endpoints are rotated.
     let mut watchers = Vec::new();
-    for number in 0..6_u64 {
-        let mut endpoints = cluster.endpoints();
-        let rotation = usize::try_from(number).unwrap() % endpoints.len();
-        endpoints.rotate_left(rotation);
-        let options = ClientOptions {
-            endpoints,
-            ..ClientOptions::default()
-        };
-        let watcher = Client::connect(options).unwrap();
+    for number in 0..6 {
+        let watcher = cluster.client_preferring(number);
         let options = WatchOptions {
             from: number.is_multiple_of(2).then_some(first),
             ..WatchOptions::prefix("w/")
@@ -261,23 +254,16 @@ async fn watches_that_are_never_read_cost_bounded_memory() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_command_prints_events_as_they_come() {
     let mut cluster = Cluster::start(3).await;
-    let mut command = cluster.command();
-    command.args(["watch", "c/", "--output", "json", "--previous"]);
+    let mut command = cluster.command(&["watch", "c/", "--output", "json", "--previous"]);
     command.stdout(Stdio::piped()).stdin(Stdio::null());
     let mut child = command.spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    let put = async |value: &str| {
-        let ran = cluster
-            .expect(0, &["put", "c/k", value, "--output", "json"])
-            .await;
-        ran.json()["revision"].as_u64().unwrap()
-    };
     // Writes made before the watch is established are not reported, so repeat the put.
     let started = Instant::now();
     let (mut first, mut last) = (Value::Null, 0);
     while first.is_null() {
         assert!(started.elapsed() < TIMEOUT, "no event");
-        last = put("one").await;
+        last = put(&cluster, "one").await;
         let line = tokio::time::timeout(Duration::from_millis(300), lines.next_line()).await;
         if let Ok(line) = line {
             first = serde_json::from_str(&line.unwrap().unwrap()).unwrap();
@@ -288,9 +274,8 @@ async fn the_command_prints_events_as_they_come() {
     assert_eq!(first["value"], "one");
     assert_eq!(first["state"], "committed");
     assert!(first["dot"].is_null());
-    let leader = cluster.leader().await;
-    cluster.node(leader).kill();
-    let second = put_after_kill(&cluster).await;
+    cluster.kill_leader().await;
+    let second = put(&cluster, "two").await;
     assert!(second > last);
     let line = loop {
         let line = tokio::time::timeout(TIMEOUT, lines.next_line())
@@ -328,9 +313,9 @@ async fn the_command_prints_events_as_they_come() {
     }
 }
 
-async fn put_after_kill(cluster: &Cluster) -> u64 {
+async fn put(cluster: &Cluster, value: &str) -> u64 {
     let ran = cluster
-        .expect(0, &["put", "c/k", "two", "--output", "json"])
+        .expect(0, &["put", "c/k", value, "--output", "json"])
         .await;
     ran.json()["revision"].as_u64().unwrap()
 }

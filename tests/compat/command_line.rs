@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::run_script;
+use crate::cli::{Cli, CommandOutput};
 use crate::etcd::servers::start_quorate;
-use crate::harness::{CommandOutput, quorate_command, run_to_completion};
 
 /// Returns whether `value` has all fields of `shape`, with the same types. New fields are allowed.
 ///
@@ -45,7 +45,7 @@ fn a_shape_allows_new_fields_but_not_missing_or_retyped_ones() {
 
 #[tokio::test]
 async fn a_script_for_release_1_prints_the_same() {
-    let ran = run_script("release-1/program", &start_quorate()).await;
+    let ran = run_script("release-1/program", &start_quorate(3).await).await;
     let (output, expected) = (ran.text(), include_str!("release-1/program.txt"));
     for (number, (line, expected)) in (1..).zip(output.lines().zip(expected.lines())) {
         let matches = if expected.starts_with('{') {
@@ -64,10 +64,8 @@ async fn a_script_for_release_1_prints_the_same() {
 }
 
 async fn help(command: &str, flag: Option<&str>) -> CommandOutput {
-    let mut help = quorate_command();
-    help.args(command.split_whitespace()).args(flag);
-    help.arg("--help");
-    run_to_completion(help, b"").await
+    let line = format!("{command} {} --help", flag.unwrap_or_default());
+    Cli::default().run(&line).await
 }
 
 /// Returns whether a help text lists `flag` as an option.

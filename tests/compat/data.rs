@@ -21,9 +21,10 @@ use std::process::Command;
 
 use tempfile::{NamedTempFile, TempDir};
 
-use super::{connect, fixture, run_script};
-use crate::etcd::servers::{Server, start_in, start_quorate};
-use crate::harness::{READY_TIMEOUT, quorate_command, run_to_completion, wait_until};
+use super::{client_of, fixture, run_script};
+use crate::dev::Dev;
+use crate::etcd::servers::{start_in, start_quorate};
+use crate::harness::{READY_TIMEOUT, wait_until};
 
 fn unpack(release: &str, archive: &str) -> TempDir {
     let directory = tempfile::tempdir().unwrap();
@@ -56,24 +57,22 @@ fn unpack(release: &str, archive: &str) -> TempDir {
     directory
 }
 
-async fn check_answers(release: &str, cluster: &Server) {
+async fn check_answers(release: &str, cluster: &Dev) {
     let ran = run_script(&format!("{release}/ask"), cluster).await;
     let expected = std::fs::read_to_string(fixture(&format!("{release}/expected.txt"))).unwrap();
     assert_eq!(ran.text(), expected.trim_end(), "{}", ran.stderr);
 }
 
 async fn check_data(release: &str, archive: &str) {
-    let cluster = start_in(unpack(release, archive), 3);
+    let cluster = start_in(unpack(release, archive), 3).await;
     // The catalog has the ports of the original cluster until each node registers its new one.
     wait_until(
         "the new addresses in the catalog",
         READY_TIMEOUT,
         async || {
-            let mut command = quorate_command();
-            connect(command.args(["status", "-o", "json"]), &cluster);
-            let status = run_to_completion(command, b"").await.text();
+            let status = client_of(&cluster).run("status -o json").await.text();
             cluster
-                .native_endpoints
+                .endpoints
                 .iter()
                 .all(|address| status.contains(address))
         },
@@ -113,14 +112,8 @@ async fn a_killed_cluster_of_release_3_opens() {
 }
 
 async fn check_backup(release: &str) {
-    let directory = unpack(release, "backup");
-    let backup = directory.path().join("backup");
-    let cluster = start_in(directory, 3);
-    let mut command = quorate_command();
-    command.args(["backup", "restore"]);
-    connect(command.arg(backup), &cluster);
-    let ran = run_to_completion(command, b"").await;
-    assert_eq!(ran.code, 0, "{ran:?}");
+    let cluster = start_in(unpack(release, "backup"), 3).await;
+    client_of(&cluster).expect(0, "backup restore backup").await;
     check_answers(release, &cluster).await;
 }
 
@@ -136,17 +129,13 @@ async fn a_backup_of_release_3_is_restored() {
 
 #[tokio::test]
 async fn a_backup_of_release_2_with_conflicting_options_and_incarnations_is_restored() {
-    let (backup, cluster) = (unpack("release-2", "backup-conflicts"), start_quorate());
-    let run = async |code: i32, line: &str| {
-        let mut command = quorate_command();
-        command.args(line.split(' ')).current_dir(backup.path());
-        connect(&mut command, &cluster);
-        let ran = run_to_completion(command, b"").await;
-        assert_eq!(ran.code, code, "{line}: {ran:?}");
-        ran
-    };
+    let (backup, cluster) = (
+        unpack("release-2", "backup-conflicts"),
+        start_quorate(3).await,
+    );
+    let cli = client_of(&cluster).in_dir(backup.path());
     for (code, line) in [(7, "backup verify backup"), (0, "backup restore backup")] {
-        let said = run(code, line).await.stderr;
+        let said = cli.expect(code, line).await.stderr;
         assert!(said.contains("mixed") && said.contains("orders"), "{said}");
     }
     for (keyspace, expected) in [
@@ -156,14 +145,14 @@ async fn a_backup_of_release_2_with_conflicting_options_and_incarnations_is_rest
         ("users", "user/ada\tmail"),
         ("cache", "c\t1"),
     ] {
-        let scanned = run(0, &format!("scan --keyspace {keyspace}")).await;
+        let scanned = cli.expect(0, &format!("scan --keyspace {keyspace}")).await;
         assert_eq!(scanned.text(), expected);
     }
-    let events = run(0, "keyspace show events -o json").await.json();
+    let events = cli.expect(0, "keyspace show events -o json").await.json();
     assert_eq!(events["split"], "auto");
     assert_eq!(events["together"], "/");
     assert_eq!(events["quota_bytes"], 1_000_000_000);
-    run(4, "put user/eve mail --keyspace users").await;
-    let indexes = run(0, "index list --keyspace users").await.text();
+    cli.expect(4, "put user/eve mail --keyspace users").await;
+    let indexes = cli.expect(0, "index list --keyspace users").await.text();
     assert!(indexes.contains("ready"), "{indexes}");
 }

@@ -14,10 +14,8 @@ mod examples;
 
 use std::path::{Path, PathBuf};
 
-use tokio::process::Command;
-
-use crate::etcd::servers::Server;
-use crate::harness::{BINARY, CommandOutput, clean_command, run_to_completion};
+use crate::cli::{BINARY, Cli, CommandOutput, run_to_completion};
+use crate::dev::Dev;
 
 /// Returns the path of a file in `tests/compat`.
 fn fixture(path: &str) -> PathBuf {
@@ -25,20 +23,17 @@ fn fixture(path: &str) -> PathBuf {
     directory.join(path)
 }
 
-/// Configures a command, or the commands of a script, as a client of the cluster.
-fn connect(command: &mut Command, cluster: &Server) {
-    command
-        .env("QUORATE_ENDPOINTS", cluster.native_endpoints.join(","))
-        .env("QUORATE_TIMEOUT", "30s");
+/// The shell of a client of the cluster.
+fn client_of(cluster: &Dev) -> Cli {
+    cluster.env("QUORATE_TIMEOUT", "30s")
 }
 
 /// Runs a script of a release in an empty directory.
-async fn run_script(script: &str, cluster: &Server) -> CommandOutput {
+async fn run_script(script: &str, cluster: &Dev) -> CommandOutput {
     let directory = tempfile::tempdir().unwrap();
     let script = fixture(script);
-    let mut command = clean_command("bash");
+    let mut command = client_of(cluster).program("bash");
     command.arg(script).current_dir(directory.path());
     command.envs([("QUORATE", BINARY), ("LC_ALL", "C"), ("NO_COLOR", "1")]);
-    connect(&mut command, cluster);
     run_to_completion(command, b"").await
 }

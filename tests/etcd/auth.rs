@@ -1,29 +1,24 @@
 //! etcd's users and roles map to the cluster's own. Needs no etcd; `commands` compares with a real one.
 
-use std::process::Command;
-
 use serde_json::Value;
 
-use super::raw_http::send;
-use super::servers::start_nodes;
+use super::servers::start_quorate;
+use crate::http::send;
 
-#[test]
-fn etcd_auth_applies_to_all_nodes_and_native_clients() {
-    let cluster = start_nodes(3);
+#[tokio::test]
+async fn etcd_auth_applies_to_all_nodes_and_native_clients() {
+    let cluster = start_quorate(3).await;
     // Send each call to the next node: a change is visible on all nodes once it is acknowledged.
-    let mut endpoints = cluster.endpoints.iter().cycle();
-    let mut call = |token: &str, path: &str, body: &str, expected: &str| {
+    let mut endpoints = cluster.etcd.iter().cycle();
+    let mut call = async |token: &str, path: &str, body: &str, expected: &str| {
         let header = if token.is_empty() {
             "Accept: */*".to_owned()
         } else {
             format!("Authorization: {token}")
         };
-        let response = send(
-            endpoints.next().unwrap(),
-            &format!("POST /v3/{path}\n{header}"),
-            body,
-        );
-        let text = response.unwrap().text().unwrap();
+        let (endpoint, line) = (endpoints.next().unwrap(), format!("POST /v3/{path}"));
+        let response = send(endpoint, &line, &[&header], body).await;
+        let text = response.whole().await.text();
         assert!(text.contains(expected), "{path} {body}: {text}");
         serde_json::from_str::<Value>(&text).unwrap()
     };
@@ -57,9 +52,9 @@ fn etcd_auth_applies_to_all_nodes_and_native_clients() {
             "authentication failed",
         ),
     ] {
-        call("", &format!("auth/{path}"), body, expected);
+        call("", &format!("auth/{path}"), body, expected).await;
     }
-    let session = call("", "auth/authenticate", app, "token");
+    let session = call("", "auth/authenticate", app, "token").await;
     let token = session["token"].as_str().unwrap();
     // The keys `a` and `ab`.
     call(
@@ -67,13 +62,10 @@ fn etcd_auth_applies_to_all_nodes_and_native_clients() {
         "kv/put",
         r#"{"key":"YQ==","value":"YQ=="}"#,
         "header",
-    );
-    call(token, "kv/put", r#"{"key":"YWI="}"#, "permission denied");
-    let history = Command::new(env!("CARGO_BIN_EXE_quorate"))
-        .env("QUORATE_ENDPOINTS", &cluster.native_endpoints[0])
-        .env("QUORATE_ACCESS_TOKEN", token)
-        .args(["history", "a", "--keyspace", "etcd", "--authors"])
-        .output()
-        .unwrap();
+    )
+    .await;
+    call(token, "kv/put", r#"{"key":"YWI="}"#, "permission denied").await;
+    let app = cluster.at(1).with_token(token);
+    let history = app.run("history a --keyspace etcd --authors").await;
     assert!(history.stdout.ends_with(b"\tapp\ta\n"), "{history:?}");
 }

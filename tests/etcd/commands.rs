@@ -8,8 +8,6 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::servers::{ETCD_3_5, find, start_etcd, start_quorate};
-
 /// How a command terminates, and which of its results are compared.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Comparison {
@@ -24,6 +22,8 @@ enum Comparison {
 }
 
 use Comparison::{Code, Input, Lines, Whole};
+
+use super::servers::{ETCD_3_5, find, start_etcd, start_quorate};
 
 /// `LEASE` stands for the most recently granted lease, `DIR` for a temporary directory.
 const CALLS: &[(&str, Comparison)] = &[
@@ -283,22 +283,21 @@ fn mask_line(line: &str) -> String {
     masked
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "slow; needs etcd 3.5"]
-fn etcdctl_sees_no_difference() {
-    compare(CALLS);
+async fn etcdctl_sees_no_difference() {
+    compare(CALLS).await;
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "slow; needs etcd 3.5"]
-fn etcdctl_sees_no_difference_in_users_and_roles() {
-    compare(AUTH_CALLS);
+async fn etcdctl_sees_no_difference_in_users_and_roles() {
+    compare(AUTH_CALLS).await;
 }
 
-fn compare(calls: &[(&str, Comparison)]) {
-    let etcd = find("etcd", "QUORATE_ETCD", ETCD_3_5);
+async fn compare(calls: &[(&str, Comparison)]) {
     let etcdctl = find("etcdctl", "QUORATE_ETCDCTL", ETCD_3_5);
-    let (etcd, quorate) = (start_etcd(&etcd), start_quorate());
+    let (etcd, quorate) = (start_etcd(ETCD_3_5).await, start_quorate(3).await);
     let etcdctl_for = |endpoints: &[String]| Etcdctl {
         program: &etcdctl,
         endpoint: endpoints[0].clone(),
@@ -307,8 +306,8 @@ fn compare(calls: &[(&str, Comparison)]) {
         lease: String::new(),
     };
     let mut sides = [
-        etcdctl_for(&etcd.endpoints),
-        etcdctl_for(&quorate.endpoints),
+        etcdctl_for(std::slice::from_ref(&etcd.endpoint)),
+        etcdctl_for(&quorate.etcd),
     ];
     let mut differences = 0;
     for (call, kind) in calls {

@@ -2,27 +2,21 @@
 
 use serde_json::{Value, json};
 
-use super::raw_http::{read_response, send, start_request};
-use crate::harness::{Cluster, free_address};
+use super::servers::start_cluster;
+use crate::http::{post, send_open};
 
 const MIB: u64 = 1 << 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn defragment_shrinks_files_that_can_then_be_inspected_and_salvaged() {
-    let etcd = free_address().to_string();
-    let mut cluster = Cluster::start_with(1, &[format!("--etcd-listen={etcd}")]).await;
-    cluster
-        .expect_line(0, "keyspace create etcd --api etcd")
-        .await;
-    let call = |path: &str, body: Value| -> Value {
-        let response = send(&etcd, &format!("POST /v3/{path}"), &body.to_string()).unwrap();
-        let (status, text) = (response.status, response.text().unwrap());
-        assert_eq!(status, 200, "{path}: {text}");
-        serde_json::from_str(&text).unwrap()
+    let (mut cluster, etcd) = start_cluster(&[&[]]).await;
+    let call = async |path: &str, body: Value| {
+        let reply = post(&etcd[0], &format!("/v3/{path}"), &body.to_string()).await;
+        reply.expect(200).json()
     };
-    let defragment = || {
-        call("maintenance/defragment", json!({}));
-        let status = call("maintenance/status", json!({}));
+    let defragment = async || {
+        call("maintenance/defragment", json!({})).await;
+        let status = call("maintenance/status", json!({})).await;
         ["dbSize", "dbSizeInUse"].map(|name| status[name].as_str().unwrap().parse::<u64>().unwrap())
     };
     // Keys and values are in base64.
@@ -31,30 +25,31 @@ async fn defragment_shrinks_files_that_can_then_be_inspected_and_salvaged() {
         call(
             "kv/put",
             json!({"key": format!("a{number:03}"), "value": value}),
-        );
+        )
+        .await;
     }
-    let [size, in_use] = defragment();
+    let [size, in_use] = defragment().await;
     assert!(9 * MIB < in_use && in_use <= size, "{in_use} of {size}");
 
     let deleted = call(
         "kv/deleterange",
         json!({"key": "a000", "range_end": "a039"}),
-    );
+    )
+    .await;
     let revision = &deleted["header"]["revision"];
     // The deleted values reach the history on disk before the compaction.
-    assert!(defragment()[1] > 9 * MIB);
-    call("kv/compaction", json!({"revision": revision}));
-    let [size, in_use] = defragment();
+    assert!(defragment().await[1] > 9 * MIB);
+    call("kv/compaction", json!({"revision": revision})).await;
+    let [size, in_use] = defragment().await;
     assert!(in_use <= size && size < 2 * MIB, "{in_use} of {size}");
 
-    cluster.node(1).kill();
-    cluster.node(1).start();
+    cluster.node(1).restart();
     cluster.ready().await;
     let watch =
         json!({"key": "a000", "range_end": "a040", "start_revision": revision, "prev_kv": true});
     let watch = json!({"create_request": watch}).to_string();
-    let stream = start_request(&etcd, "POST /v3/watch", &watch, true).unwrap();
-    let lines = read_response(stream).unwrap().lines(2).unwrap();
+    let (_open, mut response) = send_open(&etcd[0], "POST /v3/watch", &watch).await;
+    let lines = response.lines(2).await;
     let deletes: Vec<Value> = (0..39)
         .map(|number| json!({"key": format!("a{number:03}"), "mod_revision": revision}))
         .map(|row| json!({"type": "DELETE", "kv": row}))
@@ -78,6 +73,6 @@ async fn defragment_shrinks_files_that_can_then_be_inspected_and_salvaged() {
     std::fs::rename(format!("{to}/node-1"), &dir).unwrap();
     cluster.node(1).start();
     cluster.ready().await;
-    let left = call("kv/range", json!({"key": "a000", "range_end": "a040"}));
+    let left = call("kv/range", json!({"key": "a000", "range_end": "a040"})).await;
     assert!(left["count"] == "1" && left["kvs"][0]["value"] == value);
 }

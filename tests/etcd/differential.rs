@@ -21,9 +21,10 @@ use quorate_proto::etcd::etcdserverpb::PutRequest;
 use super::generate::{Generator, LEASES, Operation, Scope};
 use super::live_watch::LiveWatch;
 use super::send::{Outcome, Store};
-use super::servers::{ETCD_3_5, find, start_etcd, start_quorate};
+use super::servers::{ETCD_3_5, start_etcd, start_quorate};
+use crate::harness::count_from_env;
 
-const SEQUENCES_DEFAULT: u64 = 200;
+const SEQUENCES_DEFAULT: usize = 200;
 const OPERATIONS: usize = 50;
 /// Maximum number of puts to bring diverged revisions back in step.
 const STEPS_MAX: i64 = 10_000;
@@ -50,11 +51,6 @@ struct Difference {
     sent: Operation,
     etcd: Outcome,
     quorate: Outcome,
-}
-
-fn env_or(name: &str, default: u64) -> u64 {
-    let set = std::env::var(name).ok();
-    set.map_or(default, |set| set.parse().unwrap())
 }
 
 impl StorePair {
@@ -212,21 +208,20 @@ fn format_difference(seed: u64, sequence: &[Operation], difference: &Difference)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; needs etcd 3.5"]
 async fn differential() {
-    let program = find("etcd", "QUORATE_ETCD", ETCD_3_5);
-    let (etcd, quorate) = (start_etcd(&program), start_quorate());
+    let (etcd, quorate) = (start_etcd(ETCD_3_5).await, start_quorate(3).await);
     let mut pair = StorePair {
-        etcd: Store::connect(&etcd.endpoints[0]).await,
-        quorate: Store::connect(&quorate.endpoints[0]).await,
+        etcd: Store::connect(&etcd.endpoint).await,
+        quorate: Store::connect(&quorate.etcd[0]).await,
         sequences_run: 0,
         tampered: None,
     };
     pair.initial_compaction().await;
-    let sequences = env_or("QUORATE_SEQUENCES", SEQUENCES_DEFAULT);
-    let first = env_or("QUORATE_SEED", 1);
-    let max_differences = env_or("QUORATE_DIFFERENCES", 1);
+    let sequences = count_from_env("QUORATE_SEQUENCES", SEQUENCES_DEFAULT);
+    let first = count_from_env("QUORATE_SEED", 1) as u64;
+    let max_differences = count_from_env("QUORATE_DIFFERENCES", 1);
     let started = Instant::now();
     let mut differences = 0;
-    for seed in first..first + sequences {
+    for seed in first..first + sequences as u64 {
         let mut sequence = generate_sequence(seed);
         let Some(found) = pair.run(&sequence).await else {
             continue;

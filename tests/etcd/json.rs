@@ -3,16 +3,7 @@
 //! Masked: server-assigned cluster, member and lease IDs, Raft terms, and the text of JSON parse
 //! errors. For calls that return sizes, hashes or members, only the status is compared.
 
-use std::time::{Duration, Instant};
-
-use serde_json::Value;
-
-use super::raw_http::{HttpResponse, read_response, send, send_chunk, start_request};
-use super::servers::{ETCD_3_5, Server, find, start_etcd, start_quorate};
-
-/// Maximum time for a store to become ready.
-const READY_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(20);
+use serde_json::{Value, json};
 
 /// Which parts of a response are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +19,9 @@ enum Comparison {
 }
 
 use Comparison::{Error, Lines, Status, Whole};
+
+use super::servers::{ETCD_3_5, start_etcd, start_quorate};
+use crate::http::{Response, post, send, send_open, wait_for_response};
 
 /// `a` is `YQ==`, `b` is `Yg==`, `k` is `aw==`, `1` is `MQ==`.
 const CALLS: &[(&str, &str, Comparison)] = &[
@@ -256,16 +250,9 @@ const PAGES: &[(&str, Comparison)] = &[
 ];
 
 /// Waits for a store that has just been started.
-fn wait_ready(server: &Server) -> &str {
-    let endpoint = &server.endpoints[0];
-    let deadline = Instant::now() + READY_TIMEOUT;
-    loop {
-        if send(endpoint, "GET /health", "").is_ok_and(|response| response.status == 200) {
-            return endpoint;
-        }
-        assert!(Instant::now() < deadline, "{endpoint} is not ready");
-        std::thread::sleep(POLL);
-    }
+async fn wait_ready(endpoint: &str) -> &str {
+    wait_for_response(endpoint, "GET /health", "HTTP/1.1 200").await;
+    endpoint
 }
 
 fn masked(value: Value) -> Value {
@@ -288,35 +275,34 @@ fn parse_masked(text: &str) -> Value {
 }
 
 /// Extracts the parts of a response that are compared.
-fn comparable_parts(mut response: HttpResponse, kind: Comparison) -> std::io::Result<Value> {
+async fn comparable_parts(mut response: Response, kind: Comparison) -> Value {
     let status = response.status;
     // Only finite responses are read to the end.
     let body = match kind {
         Lines => response
-            .lines(1)?
+            .lines(1)
+            .await
             .iter()
             .map(|line| parse_masked(line))
             .collect(),
-        Status => return Ok(Value::from(status)),
-        Whole | Error => {
-            let kind = std::mem::take(&mut response.content_type);
-            let body = parse_masked(&response.text()?);
-            Value::from(vec![Value::from(kind), body])
+        Status => return Value::from(status),
+        Error => parse_masked(&response.whole().await.text())["code"].clone(),
+        Whole => {
+            let reply = response.whole().await;
+            json!([reply.header("content-type"), parse_masked(&reply.text())])
         }
     };
-    let body = match kind {
-        Error => body[1]["code"].clone(),
-        Whole | Status | Lines => body,
-    };
-    Ok(Value::from(vec![Value::from(status), body]))
+    json!([status, body])
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "slow; needs etcd 3.5"]
-fn json_gateway_matches_etcd() {
-    let etcd = find("etcd", "QUORATE_ETCD", ETCD_3_5);
-    let (etcd, quorate) = (start_etcd(&etcd), start_quorate());
-    let sides = [wait_ready(&etcd), wait_ready(&quorate)];
+async fn json_gateway_matches_etcd() {
+    let (etcd, quorate) = (start_etcd(ETCD_3_5).await, start_quorate(3).await);
+    let sides = [
+        wait_ready(&etcd.endpoint).await,
+        wait_ready(&quorate.etcd[0]).await,
+    ];
     let calls = CALLS
         .iter()
         .map(|(path, body, kind)| (format!("POST /v3/{path}"), *body, *kind));
@@ -325,11 +311,8 @@ fn json_gateway_matches_etcd() {
         .map(|(head, kind)| (head.to_string(), "", *kind));
     let mut differences = 0;
     for (head, body, kind) in calls.chain(pages) {
-        let [expected, actual] = sides.map(|side| {
-            let response =
-                send(side, &head, body).and_then(|response| comparable_parts(response, kind));
-            response.unwrap_or_else(|error| panic!("{head} {body}: {error}"))
-        });
+        let ask = async |side| comparable_parts(send(side, &head, &[], body).await, kind).await;
+        let (expected, actual) = (ask(sides[0]).await, ask(sides[1]).await);
         if expected != actual {
             differences += 1;
             eprintln!("DIFFERENT: {head} {body}\netcd: {expected}\nQuorate: {actual}\n");
@@ -341,92 +324,87 @@ fn json_gateway_matches_etcd() {
 }
 
 /// Returns a watch's responses during writes. Also creates and cancels a second watch on the stream.
-fn watch_with_open_body(endpoint: &str) -> Vec<Value> {
+async fn watch_with_open_body(endpoint: &str) -> Vec<Value> {
     let first = r#"{"create_request":{"key":"dw==","prev_kv":true}}"#;
-    let mut stream = start_request(endpoint, "POST /v3/watch", first, true).unwrap();
-    let mut response = read_response(stream.try_clone().unwrap()).unwrap();
+    let (body, mut response) = send_open(endpoint, "POST /v3/watch", first).await;
     assert_eq!(response.status, 200);
-    let mut responses = response.lines(1).unwrap();
+    let mut responses = response.lines(1).await;
     for call in ["put", "put", "deleterange"] {
-        let head = format!("POST /v3/kv/{call}");
-        let done = send(endpoint, &head, r#"{"key":"dw=="}"#).unwrap();
-        assert_eq!(done.status, 200);
-        responses.extend(response.lines(1).unwrap());
+        let path = format!("/v3/kv/{call}");
+        post(endpoint, &path, r#"{"key":"dw=="}"#).await.expect(200);
+        responses.extend(response.lines(1).await);
     }
-    send_chunk(&mut stream, "\n{\"createRequest\":").unwrap();
-    send_chunk(&mut stream, r#"{"key":"dw==","watch_id":7}}"#).unwrap();
-    responses.extend(response.lines(1).unwrap());
-    send_chunk(&mut stream, r#"{"cancel_request":{"watch_id":"7"}}"#).unwrap();
-    responses.extend(response.lines(1).unwrap());
+    body.send("\n{\"createRequest\":");
+    body.send(r#"{"key":"dw==","watch_id":7}}"#);
+    responses.extend(response.lines(1).await);
+    body.send(r#"{"cancel_request":{"watch_id":"7"}}"#);
+    responses.extend(response.lines(1).await);
     responses.iter().map(|line| parse_masked(line)).collect()
 }
 
 /// Returns the responses of a watch that keeps listening after its request body has ended.
-fn watch_with_closed_body(endpoint: &str) -> Vec<Value> {
+async fn watch_with_closed_body(endpoint: &str) -> Vec<Value> {
     let only = r#"{"create_request":{"key":"bw=="}}"#;
-    let mut response = send(endpoint, "POST /v3/watch", only).unwrap();
-    let mut responses = response.lines(1).unwrap();
+    let mut response = send(endpoint, "POST /v3/watch", &[], only).await;
+    let mut responses = response.lines(1).await;
     for _ in 0..2 {
-        let done = send(endpoint, "POST /v3/kv/put", r#"{"key":"bw=="}"#).unwrap();
-        assert_eq!(done.status, 200);
-        responses.extend(response.lines(1).unwrap());
+        post(endpoint, "/v3/kv/put", r#"{"key":"bw=="}"#)
+            .await
+            .expect(200);
+        responses.extend(response.lines(1).await);
     }
     responses.iter().map(|line| parse_masked(line)).collect()
 }
 
 /// Returns the response to a call that exceeds the client's deadline.
-fn call_past_deadline(endpoint: &str) -> Value {
+async fn call_past_deadline(endpoint: &str) -> Value {
     let name = |lease: u8| format!(r#"{{"name":"bGF0ZQ==","lease":{lease}}}"#);
     for lease in [71, 72] {
         let grant = format!(r#"{{"ID":{lease},"TTL":600}}"#);
-        let granted = send(endpoint, "POST /v3/lease/grant", &grant).unwrap();
-        assert_eq!(granted.status, 200);
+        post(endpoint, "/v3/lease/grant", &grant).await.expect(200);
     }
-    let held = send(endpoint, "POST /v3/lock/lock", &name(71)).unwrap();
-    assert_eq!(held.status, 200);
-    let head = "POST /v3/lock/lock\nGrpc-Timeout: 300m";
-    let response = send(endpoint, head, &name(72)).unwrap();
-    comparable_parts(response, Whole).unwrap()
+    post(endpoint, "/v3/lock/lock", &name(71)).await.expect(200);
+    let timeout = ["Grpc-Timeout: 300m"];
+    let response = send(endpoint, "POST /v3/lock/lock", &timeout, &name(72)).await;
+    comparable_parts(response, Whole).await
 }
 
-#[test]
-fn json_watches_stream_lines_and_calls_time_out() {
-    let quorate = start_quorate();
-    let actual = watch_with_open_body(wait_ready(&quorate));
+#[tokio::test]
+async fn json_watches_stream_lines_and_calls_time_out() {
+    let quorate = start_quorate(3).await;
+    let actual = watch_with_open_body(wait_ready(&quorate.etcd[0]).await).await;
     assert_eq!(actual.len(), 6, "{actual:#?}");
     assert_eq!(
         actual[3]["result"]["events"][0]["type"], "DELETE",
         "{actual:#?}"
     );
-    let responses = watch_with_closed_body(&quorate.endpoints[0]);
+    let responses = watch_with_closed_body(&quorate.etcd[0]).await;
     assert_eq!(responses.len(), 3, "{responses:#?}");
-    let bad = start_request(&quorate.endpoints[0], "POST /v3/watch", "{\"create", false).unwrap();
-    let bad = read_response(bad).unwrap();
-    assert_eq!(bad.status, 400);
-    let text = bad.text().unwrap();
+    let bad = post(&quorate.etcd[0], "/v3/watch", "{\"create").await;
+    let text = bad.expect(400).text();
     assert_eq!(
         text,
         "{\"error\":{\"code\":3,\"message\":\"unexpected EOF\"}}\n"
     );
-    let timed_out = call_past_deadline(&quorate.endpoints[0]);
+    let timed_out = call_past_deadline(&quorate.etcd[0]).await;
     assert_eq!(
         (&timed_out[0], &timed_out[1][1]["code"]),
         (&504.into(), &4.into())
     );
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "slow; needs etcd 3.5"]
-fn json_watches_and_timeouts_match_etcd() {
-    let etcd = start_etcd(&find("etcd", "QUORATE_ETCD", ETCD_3_5));
-    let quorate = start_quorate();
-    let mut actual = watch_with_open_body(wait_ready(&quorate));
-    actual.extend(watch_with_closed_body(&quorate.endpoints[0]));
-    let mut expected = watch_with_open_body(wait_ready(&etcd));
-    expected.extend(watch_with_closed_body(&etcd.endpoints[0]));
+async fn json_watches_and_timeouts_match_etcd() {
+    let etcd = start_etcd(ETCD_3_5).await;
+    let quorate = start_quorate(3).await;
+    let mut actual = watch_with_open_body(wait_ready(&quorate.etcd[0]).await).await;
+    actual.extend(watch_with_closed_body(&quorate.etcd[0]).await);
+    let mut expected = watch_with_open_body(wait_ready(&etcd.endpoint).await).await;
+    expected.extend(watch_with_closed_body(&etcd.endpoint).await);
     assert_eq!(actual, expected);
     assert_eq!(
-        call_past_deadline(&quorate.endpoints[0]),
-        call_past_deadline(&etcd.endpoints[0])
+        call_past_deadline(&quorate.etcd[0]).await,
+        call_past_deadline(&etcd.endpoint).await
     );
 }

@@ -15,8 +15,8 @@ use quorate_proto::etcd::mvccpb::KeyValue;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::servers::start_nodes;
-use super::streamed::connect;
+use super::servers::{connect, start_quorate};
+use crate::harness::{READY_TIMEOUT, retry};
 
 /// More data than fits into one message between nodes.
 const ROWS: usize = 40;
@@ -25,9 +25,6 @@ const ROW_BYTES: usize = 1 << 20;
 const PART_MAX_BYTES: usize = 3 << 20;
 /// Longer than the timeout of a unary call.
 const PAUSE: Duration = Duration::from_secs(8);
-/// Maximum time for a store to become ready.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(50);
 
 async fn fill(client: &mut KvClient<Channel>) {
     for row in 0..ROWS {
@@ -86,17 +83,11 @@ async fn snapshot(endpoint: String) -> usize {
 }
 
 async fn range(client: &mut KvClient<Channel>, request: RangeRequest) -> RangeResponse {
-    let retry = async {
-        loop {
-            match client.range(request.clone()).await {
-                Ok(response) => return response.into_inner(),
-                // A node that has just been started may not know the keyspace.
-                Err(_) => tokio::time::sleep(POLL).await,
-            }
-        }
-    };
-    let response = tokio::time::timeout(READY_TIMEOUT, retry).await;
-    let response = response.unwrap_or_else(|_| panic!("no response within {READY_TIMEOUT:?}"));
+    // A node that has just been started may not know the keyspace.
+    let attempt = async || client.range(request.clone()).await;
+    let response = retry("a response", READY_TIMEOUT, attempt)
+        .await
+        .into_inner();
     RangeResponse {
         header: None,
         ..response
@@ -131,9 +122,9 @@ async fn check_oversized_txn_changes_nothing(client: &mut KvClient<Channel>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn large_reads_stream_in_small_parts_without_timing_out() {
-    let quorate = start_nodes(4);
+    let quorate = start_quorate(4).await;
     let mut clients = Vec::new();
-    for endpoint in &quorate.endpoints {
+    for endpoint in &quorate.etcd {
         let client = connect(endpoint).await;
         clients.push(client.max_decoding_message_size(usize::MAX));
     }
@@ -167,7 +158,7 @@ async fn large_reads_stream_in_small_parts_without_timing_out() {
 
     // Stream from every node, because only the leader reads a page without asking another node.
     let streams = join_all(clients.into_iter().map(read_stream));
-    let snapshots = join_all(quorate.endpoints.iter().cloned().map(snapshot));
+    let snapshots = join_all(quorate.etcd.iter().cloned().map(snapshot));
     let (streams, snapshots) = tokio::join!(streams, snapshots);
     for rows in streams {
         assert_eq!(rows.len(), ROWS);

@@ -11,12 +11,11 @@ use quorate_types::PrefixQuota;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::servers::start_quorate;
-use super::streamed::connect;
+use super::servers::{connect, start_quorate};
+use crate::harness::retry;
 
 /// Maximum time for new options to reach all nodes.
 const TIMEOUT: Duration = Duration::from_secs(20);
-const POLL: Duration = Duration::from_millis(20);
 
 fn put_request(key: &'static str, value: &'static str) -> PutRequest {
     PutRequest {
@@ -42,16 +41,8 @@ async fn put(
 
 /// Retries a put until it is rejected, and returns the status.
 async fn refused(client: &mut KvClient<Channel>, key: &'static str, value: &'static str) -> Status {
-    let refused = async {
-        loop {
-            match put(client, key, value).await {
-                Ok(()) => tokio::time::sleep(POLL).await,
-                Err(status) => return status,
-            }
-        }
-    };
-    let refused = tokio::time::timeout(TIMEOUT, refused).await;
-    refused.unwrap_or_else(|_| panic!("`{key}` was not rejected within {TIMEOUT:?}"))
+    let attempt = async || put(client, key, value).await.err().ok_or("accepted");
+    retry(&format!("`{key}` to be rejected"), TIMEOUT, attempt).await
 }
 
 async fn set_schema_and_quota(native: &Client) {
@@ -65,26 +56,22 @@ async fn set_schema_and_quota(native: &Client) {
         ..KeyspaceChange::default()
     };
     native.admin().alter_keyspace("etcd", change).await.unwrap();
-    let counted = async {
-        loop {
-            let ranges = native.admin().ranges("etcd", false).await.unwrap();
-            if ranges.iter().any(|range| !range.quotas.is_empty()) {
-                return;
-            }
-            tokio::time::sleep(POLL).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, counted).await.unwrap();
+    retry("the quota to be counted", TIMEOUT, async || {
+        let ranges = native.admin().ranges("etcd", false).await.unwrap();
+        let is_counted = ranges.iter().any(|range| !range.quotas.is_empty());
+        is_counted.then_some(()).ok_or(ranges)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcd_puts_obey_schemas_and_quotas() {
-    let quorate = start_quorate();
+    let quorate = start_quorate(3).await;
     let native = Client::connect(ClientOptions {
-        endpoints: quorate.native_endpoints.clone(),
+        endpoints: quorate.endpoints.clone(),
         ..ClientOptions::default()
     });
-    let mut client = connect(&quorate.endpoints[0]).await;
+    let mut client = connect(&quorate.etcd[0]).await;
     put(&mut client, "app/before", "1").await.unwrap();
     set_schema_and_quota(&native.unwrap()).await;
 

@@ -16,10 +16,10 @@ use quorate_proto::etcd::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::transport::{Channel, Endpoint};
 
 use super::servers::start_quorate;
+use crate::harness::retry;
 
 /// Maximum time to wait for an expected result.
 const TIMEOUT: Duration = Duration::from_secs(20);
-const POLL: Duration = Duration::from_millis(20);
 
 async fn lease(channel: &Channel) -> i64 {
     let request = LeaseGrantRequest { ttl: 60, id: 0 };
@@ -35,21 +35,12 @@ async fn wait_for_queue_length(channel: &Channel, name: &str, count: i64) {
         count_only: true,
         ..RangeRequest::default()
     };
-    let waiting = async {
-        let mut client = KvClient::new(channel.clone());
-        while client
-            .range(request.clone())
-            .await
-            .unwrap()
-            .into_inner()
-            .count
-            != count
-        {
-            tokio::time::sleep(POLL).await;
-        }
-    };
-    let result = tokio::time::timeout(TIMEOUT, waiting).await;
-    result.unwrap_or_else(|_| panic!("the queue of {name} never had {count} entries"));
+    let mut client = KvClient::new(channel.clone());
+    retry(&format!("{count} entries in {name}"), TIMEOUT, async || {
+        let found = client.range(request.clone()).await.unwrap().into_inner();
+        (found.count == count).then_some(()).ok_or(found.count)
+    })
+    .await;
 }
 
 fn lock(channel: &Channel, lease: i64) -> tokio::task::JoinHandle<(Bytes, i64)> {
@@ -76,8 +67,8 @@ fn lock(channel: &Channel, lease: i64) -> tokio::task::JoinHandle<(Bytes, i64)> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_and_elections_are_held_by_one_at_a_time() {
-    let server = start_quorate();
-    let endpoint = Endpoint::from_shared(server.endpoints[0].clone()).unwrap();
+    let server = start_quorate(3).await;
+    let endpoint = Endpoint::from_shared(server.etcd[0].clone()).unwrap();
     let channel = endpoint.connect().await.unwrap();
     let mut leases = Vec::new();
     for _ in 0..4 {

@@ -15,7 +15,6 @@ mod large;
 mod limits;
 mod live_watch;
 mod locks;
-mod raw_http;
 mod send;
 pub mod servers;
 mod service;

@@ -21,13 +21,12 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::raw_http::send;
-use super::servers::{start_cluster, start_node, start_quorate};
-use super::streamed::connect;
+use super::servers::{connect, start_cluster, start_quorate};
+use crate::harness::retry;
+use crate::http::{expect, fetch, post};
 
 /// Maximum time to wait for an expected result.
 const TIMEOUT: Duration = Duration::from_secs(20);
-const POLL: Duration = Duration::from_millis(20);
 const ROUNDS: usize = 20;
 
 fn put_request(key: &str, bytes: usize) -> PutRequest {
@@ -40,13 +39,12 @@ fn put_request(key: &str, bytes: usize) -> PutRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_are_limited_and_counted_and_watches_report_progress() {
-    let (node, http) = start_node(&[
-        "--in-flight-max-bytes",
-        "1000000",
-        "--etcd-watch-progress-notify-interval",
-        "200ms",
-    ]);
-    let endpoint = &node.endpoints[0];
+    let options = [
+        "--in-flight-max-bytes=1000000",
+        "--etcd-watch-progress-notify-interval=200ms",
+    ];
+    let (mut cluster, etcd) = start_cluster(&[&options]).await;
+    let (endpoint, http) = (&etcd[0], cluster.node(1).http);
     let mut client = connect(endpoint).await;
     client.put(put_request("first", 10)).await.unwrap();
 
@@ -55,16 +53,14 @@ async fn requests_are_limited_and_counted_and_watches_report_progress() {
         .connect()
         .await;
     let mut health = HealthClient::new(channel.unwrap());
-    let wait_serving = async {
-        loop {
-            let checked = health.check(HealthCheckRequest::default()).await.unwrap();
-            if checked.into_inner().status() == ServingStatus::Serving {
-                return;
-            }
-            tokio::time::sleep(POLL).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, wait_serving).await.unwrap();
+    retry("the node to serve", TIMEOUT, async || {
+        let checked = health.check(HealthCheckRequest::default()).await.unwrap();
+        let status = checked.into_inner().status();
+        (status == ServingStatus::Serving)
+            .then_some(())
+            .ok_or(status)
+    })
+    .await;
 
     let request_union = Some(RequestUnion::CreateRequest(WatchCreateRequest {
         key: Bytes::from_static(b"quiet"),
@@ -107,7 +103,7 @@ async fn requests_are_limited_and_counted_and_watches_report_progress() {
             refused += 1;
         }
     }
-    let etcd_metrics = send(endpoint, "GET /metrics", "").unwrap().text().unwrap();
+    let etcd_metrics = fetch(endpoint, "GET /metrics", &[]).await.text();
     let put_labels = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
     for line in [
         "etcd_server_has_leader 1\n",
@@ -121,7 +117,7 @@ async fn requests_are_limited_and_counted_and_watches_report_progress() {
             "{line}: {etcd_metrics}"
         );
     }
-    let metrics = send(&http, "GET /metrics", "").unwrap().text().unwrap();
+    let metrics = fetch(http, "GET /metrics", &[]).await.text();
     let is_counted = |op: &str, level: &str, code: &str| {
         let labels = format!(r#"op="{op}",level="{level}",code="{code}""#);
         metrics.lines().any(|line| {
@@ -137,16 +133,15 @@ async fn requests_are_limited_and_counted_and_watches_report_progress() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsupported_calls_fail_with_an_explanation() {
-    let (node, _) = start_node(&[]);
-    let endpoint = &node.endpoints[0];
+    let (_cluster, etcd) = start_cluster(&[&[]]).await;
+    let endpoint = &etcd[0];
     let native = v1::kv_client::KvClient::connect(endpoint.clone()).await;
     let refused = native.unwrap().get(v1::GetRequest::default()).await;
     let refused = refused.unwrap_err();
     assert_eq!(refused.code(), Code::Unimplemented);
     assert!(refused.message().contains("--listen"), "{refused}");
-    let member = send(endpoint, "POST /v3/cluster/member/add", "{}").unwrap();
-    assert_eq!(member.status, 501);
-    let message = member.text().unwrap();
+    let member = post(endpoint, "/v3/cluster/member/add", "{}").await;
+    let message = member.expect(501).text();
     assert!(
         message.contains("MemberAdd") && message.contains("--join"),
         "{message}"
@@ -158,9 +153,9 @@ async fn a_node_with_a_wrong_clock_rejects_requests() {
     let dir = tempfile::tempdir().unwrap();
     let offset = dir.path().join("offset-ms");
     let offset_file = format!("--clock-offset-file={}", offset.display());
-    let nodes = start_cluster(&[&[], &[], &[&offset_file]]);
-    let mut healthy = connect(&nodes[0].0.endpoints[0]).await;
-    let mut skewed = connect(&nodes[2].0.endpoints[0]).await;
+    let (_cluster, etcd) = start_cluster(&[&[], &[], &[&offset_file]]).await;
+    let mut healthy = connect(&etcd[0]).await;
+    let mut skewed = connect(&etcd[2]).await;
     put_until(&mut skewed, Code::Ok).await;
     std::fs::write(&offset, "5000").unwrap();
     let message = put_until(&mut skewed, Code::Unavailable).await;
@@ -173,9 +168,9 @@ async fn a_node_with_a_wrong_clock_rejects_requests() {
 /// A lease that ends right after a keep-alive must not be reported alive at the revision of its end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_keep_alive_reports_the_preceding_revision() {
-    let (node, _) = start_node(&[]);
-    let mut client = connect(&node.endpoints[0]).await;
-    let leases = LeaseClient::connect(node.endpoints[0].clone()).await;
+    let (_cluster, etcd) = start_cluster(&[&[]]).await;
+    let mut client = connect(&etcd[0]).await;
+    let leases = LeaseClient::connect(etcd[0].clone()).await;
     let mut leases = leases.unwrap();
     let grant = LeaseGrantRequest { ttl: 600, id: 99 };
     leases.lease_grant(grant).await.unwrap();
@@ -215,31 +210,24 @@ async fn alarm(
 /// Retries a put until it returns the `expected` code, and returns the status message. A node may learn
 /// of a state change with a delay.
 async fn put_until(client: &mut KvClient<Channel>, expected: Code) -> String {
-    let retry = async {
-        loop {
-            let (code, message) = match client.put(put_request("a", 1)).await {
-                Ok(_) => (Code::Ok, String::new()),
-                Err(status) => (status.code(), status.message().to_owned()),
-            };
-            if code == expected {
-                return message;
-            }
-            tokio::time::sleep(POLL).await;
-        }
-    };
-    let result = tokio::time::timeout(TIMEOUT, retry).await;
-    result.unwrap_or_else(|_| panic!("no {expected:?} within {TIMEOUT:?}"))
+    retry(&format!("{expected:?}"), TIMEOUT, async || {
+        let status = client.put(put_request("a", 1)).await.err();
+        let status = status.unwrap_or_else(|| tonic::Status::ok(""));
+        let message = status.message().to_owned();
+        (status.code() == expected).then_some(message).ok_or(status)
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_alarm_is_reported_and_blocks_writes_until_deactivated() {
     use alarm_request::AlarmAction::{Activate, Deactivate, Get};
-    let quorate = start_quorate();
-    let mut client = connect(&quorate.endpoints[0]).await;
-    let mut other = connect(&quorate.endpoints[1]).await;
-    let maintenance = MaintenanceClient::connect(quorate.endpoints[0].clone()).await;
+    let quorate = start_quorate(3).await;
+    let mut client = connect(&quorate.etcd[0]).await;
+    let mut other = connect(&quorate.etcd[1]).await;
+    let maintenance = MaintenanceClient::connect(quorate.etcd[0].clone()).await;
     let mut maintenance = maintenance.unwrap();
-    let elsewhere = MaintenanceClient::connect(quorate.endpoints[2].clone()).await;
+    let elsewhere = MaintenanceClient::connect(quorate.etcd[2].clone()).await;
     client.put(put_request("a", 1)).await.unwrap();
 
     let full = AlarmMember {
@@ -252,9 +240,8 @@ async fn an_alarm_is_reported_and_blocks_writes_until_deactivated() {
     assert_eq!(shown, [full]);
     let status = maintenance.status(StatusRequest::default()).await.unwrap();
     assert_eq!(status.into_inner().errors, ["memberID:7 alarm:NOSPACE"]);
-    let health = send(&quorate.endpoints[0], "GET /health", "").unwrap();
-    assert_eq!(health.status, 503);
-    assert!(health.text().unwrap().contains("ALARM NOSPACE"));
+    let health = expect(503, &quorate.etcd[0], "GET /health", &[]).await;
+    assert!(health.text().contains("ALARM NOSPACE"));
 
     // Takes effect immediately on the node that raised it.
     let refused = client.put(put_request("a", 1)).await.unwrap_err();

@@ -1,40 +1,20 @@
 //! A streamed range returns the same result as a unary range for any limit, in Quorate and in etcd.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use quorate_proto::etcd::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcd::etcdserverpb::{
     PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op,
 };
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::servers::{ETCD_3_5, Server, find, start_etcd, start_nodes};
+use super::servers::{ETCD_3_5, Etcd, connect, start_etcd, start_quorate};
 
-/// Maximum time for a store to become ready.
-const READY_TIMEOUT: Duration = Duration::from_secs(20);
-const POLL: Duration = Duration::from_millis(20);
 /// More than two pages.
 const ROWS: i64 = 2_500;
 /// Puts per transaction. etcd allows at most 128.
 const PUTS: i64 = 100;
 const LIMITS: [i64; 9] = [0, 1, 999, 1_000, 1_001, 2_000, 2_499, 2_500, 2_501];
-
-/// Waits for a store that has just been started.
-pub async fn connect(endpoint: &str) -> KvClient<Channel> {
-    let endpoint = Endpoint::from_shared(endpoint.to_owned()).unwrap();
-    let connecting = async {
-        loop {
-            match endpoint.connect().await {
-                Ok(channel) => return KvClient::new(channel),
-                Err(_) => tokio::time::sleep(POLL).await,
-            }
-        }
-    };
-    let connected = tokio::time::timeout(READY_TIMEOUT, connecting).await;
-    connected.unwrap_or_else(|_| panic!("no connection within {READY_TIMEOUT:?}"))
-}
 
 async fn fill(client: &mut KvClient<Channel>) {
     for first in (0..ROWS).step_by(PUTS as usize) {
@@ -78,17 +58,16 @@ async fn a_streamed_range_matches_a_unary_range() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; needs etcd 3.5"]
 async fn a_streamed_range_matches_etcd() {
-    let etcd = find("etcd", "QUORATE_ETCD", ETCD_3_5);
-    check_streamed_ranges(Some(start_etcd(&etcd))).await;
+    check_streamed_ranges(Some(start_etcd(ETCD_3_5).await)).await;
 }
 
-async fn check_streamed_ranges(etcd: Option<Server>) {
-    let quorate = start_nodes(1);
-    let mut client = connect(&quorate.endpoints[0]).await;
+async fn check_streamed_ranges(etcd: Option<Etcd>) {
+    let quorate = start_quorate(1).await;
+    let mut client = connect(&quorate.etcd[0]).await;
     fill(&mut client).await;
     let mut other = None;
     if let Some(etcd) = &etcd {
-        let mut client = connect(&etcd.endpoints[0]).await;
+        let mut client = connect(&etcd.endpoint).await;
         fill(&mut client).await;
         other = Some(client);
     }

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use quorate_proto::v1;
 
-use super::{expect_stderr, files, run, start_empty_cluster};
-use crate::harness::{Cluster, CommandOutput, READY_TIMEOUT, wait_until};
+use super::start_empty_cluster;
+use crate::cli::CommandOutput;
+use crate::files::read_tree;
+use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 
 /// Commands that create state other than plain keys, each paired with a command that displays it.
 const METADATA_COMMANDS: [(&str, &str); 9] = [
@@ -34,7 +36,7 @@ const METADATA_COMMANDS: [(&str, &str); 9] = [
 async fn show_metadata(cluster: &Cluster) -> Vec<String> {
     let mut outputs = Vec::new();
     for (_, line) in METADATA_COMMANDS {
-        let output = run(cluster, 0, line).await;
+        let output = cluster.expect(0, line).await;
         outputs.push(if line.starts_with("keyspace") {
             without_ids(&output)
         } else {
@@ -66,59 +68,63 @@ async fn restore_recovers_metadata_and_rejects_old_tokens() {
     }
     let cluster = start_empty_cluster(1).await;
     for (line, _) in METADATA_COMMANDS {
-        run(&cluster, 0, &line.replace("DIR", dir)).await;
+        cluster.expect(0, &line.replace("DIR", dir)).await;
     }
-    run(
-        &cluster,
-        0,
-        &format!("put k v --level eventual:one --token {dir}/token"),
-    )
-    .await;
-    run(
-        &cluster,
-        0,
-        &format!("get k --level eventual:one --context {dir}/context"),
-    )
-    .await;
-    run(&cluster, 0, &format!("backup create {dir}")).await;
+    cluster
+        .expect(
+            0,
+            &format!("put k v --level eventual:one --token {dir}/token"),
+        )
+        .await;
+    cluster
+        .expect(
+            0,
+            &format!("get k --level eventual:one --context {dir}/context"),
+        )
+        .await;
+    cluster.expect(0, &format!("backup create {dir}")).await;
     let before = show_metadata(&cluster).await;
     let lost_revision = cluster.client().put("ghost", "").await.unwrap().revision;
     drop(cluster);
 
     let other = start_empty_cluster(1).await;
-    run(&other, 0, &format!("backup restore {dir} --dry-run")).await;
-    run(&other, 3, "keyspace show short").await;
-    run(&other, 0, &format!("backup restore {dir}")).await;
+    other
+        .expect(0, &format!("backup restore {dir} --dry-run"))
+        .await;
+    other.expect(3, "keyspace show short").await;
+    other.expect(0, &format!("backup restore {dir}")).await;
     wait_until("the restored state to match", READY_TIMEOUT, async || {
         show_metadata(&other).await == before
     })
     .await;
-    run(&other, 0, "config rollback web -y").await;
-    expect_stderr(
-        &other,
-        2,
-        &format!("get k --level session --token {dir}/token"),
-        "predates a restore",
-    )
-    .await;
-    expect_stderr(
-        &other,
-        2,
-        &format!("put k v --level eventual:one --context {dir}/context"),
-        "predates a restore",
-    )
-    .await;
-    expect_stderr(
-        &other,
-        1,
-        &format!("watch --from {lost_revision} --limit 1"),
-        "collected",
-    )
-    .await;
-    run(&other, 3, "get ghost").await;
+    other.expect(0, "config rollback web -y").await;
+    other
+        .expect_stderr(
+            2,
+            &format!("get k --level session --token {dir}/token"),
+            "predates a restore",
+        )
+        .await;
+    other
+        .expect_stderr(
+            2,
+            &format!("put k v --level eventual:one --context {dir}/context"),
+            "predates a restore",
+        )
+        .await;
+    other
+        .expect_stderr(
+            1,
+            &format!("watch --from {lost_revision} --limit 1"),
+            "collected",
+        )
+        .await;
+    other.expect(3, "get ghost").await;
     let new = other.client().put("new", "").await.unwrap().revision;
     assert!(new > lost_revision);
-    run(&other, 0, &format!("watch --from {new} --limit 1")).await;
+    other
+        .expect(0, &format!("watch --from {new} --limit 1"))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -126,25 +132,25 @@ async fn restore_keeps_existing_data_and_redoes_interrupted_restore() {
     let cluster = start_empty_cluster(1).await;
     let dir = cluster.dir().join("backups").display().to_string();
     for key in ["a/1", "a/2", "b"] {
-        run(&cluster, 0, &format!("put {key} old")).await;
+        cluster.expect(0, &format!("put {key} old")).await;
     }
-    run(&cluster, 0, &format!("backup create {dir}")).await;
-    run(&cluster, 0, "put a/1 new").await;
-    expect_stderr(
-        &cluster,
-        4,
-        &format!("backup restore {dir}"),
-        "--keyspace default=NEW",
-    )
-    .await;
-    assert_eq!(run(&cluster, 0, "get a/1").await.text(), "new");
-    expect_stderr(
-        &cluster,
-        3,
-        &format!("backup restore {dir} --at -1h"),
-        "the nearest restore point is --at",
-    )
-    .await;
+    cluster.expect(0, &format!("backup create {dir}")).await;
+    cluster.expect(0, "put a/1 new").await;
+    cluster
+        .expect_stderr(
+            4,
+            &format!("backup restore {dir}"),
+            "--keyspace default=NEW",
+        )
+        .await;
+    assert_eq!(cluster.expect(0, "get a/1").await.text(), "new");
+    cluster
+        .expect_stderr(
+            3,
+            &format!("backup restore {dir} --at -1h"),
+            "the nearest restore point is --at",
+        )
+        .await;
 
     let options = Some(v1::KeyspaceOptions {
         replication: 1,
@@ -165,32 +171,32 @@ async fn restore_keeps_existing_data_and_redoes_interrupted_restore() {
         })
         .await
         .unwrap();
-    expect_stderr(
-        &cluster,
-        5,
-        "put k v --keyspace copy --timeout 1s",
-        "is being restored",
-    )
-    .await;
-    expect_stderr(
-        &cluster,
-        0,
-        &format!("backup create {dir}-2"),
-        "not included: keyspace copy",
-    )
-    .await;
+    cluster
+        .expect_stderr(
+            5,
+            "put k v --keyspace copy --timeout 1s",
+            "is being restored",
+        )
+        .await;
+    cluster
+        .expect_stderr(
+            0,
+            &format!("backup create {dir}-2"),
+            "not included: keyspace copy",
+        )
+        .await;
     let restore = format!("backup restore {dir} --keyspace default=copy --prefix a/");
-    let preview = run(&cluster, 0, &format!("{restore} --dry-run")).await;
+    let preview = cluster.expect(0, &format!("{restore} --dry-run")).await;
     assert!(
         preview.text().contains("interrupted restore: 2 key(s)"),
         "{preview:?}"
     );
-    run(&cluster, 0, &restore).await;
+    cluster.expect(0, &restore).await;
     assert_eq!(
-        run(&cluster, 0, "scan --keyspace copy").await.text(),
+        cluster.expect(0, "scan --keyspace copy").await.text(),
         "a/1\told\na/2\told"
     );
-    run(&cluster, 4, &restore).await;
+    cluster.expect(4, &restore).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -199,41 +205,43 @@ async fn corrupt_backup_is_reported_and_not_restored() {
     let dir = cluster.dir().join("backups").display().to_string();
     for key in ["a", "b"] {
         cluster.client().put(key, vec![7; 100_000]).await.unwrap();
-        run(&cluster, 0, &format!("backup create {dir}")).await;
+        cluster.expect(0, &format!("backup create {dir}")).await;
     }
-    let saved = files(Path::new(&dir));
+    let saved = read_tree(&dir);
     assert_eq!(saved.len(), 4);
-    for (path, bytes) in saved {
+    for (name, bytes) in saved {
+        let path = Path::new(&dir).join(name);
         let mut changed = bytes.clone();
         changed[bytes.len() / 2] ^= 1;
         std::fs::write(&path, changed).unwrap();
         let expected = format!("{} is corrupt", path.file_name().unwrap().display());
-        expect_stderr(&cluster, 7, &format!("backup verify {dir}"), &expected).await;
-        expect_stderr(
-            &cluster,
-            7,
-            &format!("backup restore {dir} --keyspace default=copy"),
-            &expected,
-        )
-        .await;
+        cluster
+            .expect_stderr(7, &format!("backup verify {dir}"), &expected)
+            .await;
+        cluster
+            .expect_stderr(
+                7,
+                &format!("backup restore {dir} --keyspace default=copy"),
+                &expected,
+            )
+            .await;
         std::fs::write(&path, bytes).unwrap();
     }
-    run(&cluster, 3, "keyspace show copy").await;
+    cluster.expect(3, "keyspace show copy").await;
 
-    let newest = run(&cluster, 0, &format!("backup create {dir} --full -o json"))
+    let newest = cluster
+        .expect(0, &format!("backup create {dir} --full -o json"))
         .await
         .json();
     for (age, left) in [("1h", 6), ("0s --dry-run", 6), ("0s", 2)] {
-        run(
-            &cluster,
-            0,
-            &format!("backup expire {dir} --older-than {age}"),
-        )
-        .await;
-        assert_eq!(files(Path::new(&dir)).len(), left);
+        cluster
+            .expect(0, &format!("backup expire {dir} --older-than {age}"))
+            .await;
+        assert_eq!(read_tree(&dir).len(), left);
     }
     assert_eq!(
-        run(&cluster, 0, &format!("backup verify {dir} -o json"))
+        cluster
+            .expect(0, &format!("backup verify {dir} -o json"))
             .await
             .json()["good"][0],
         newest["id"]
@@ -244,7 +252,9 @@ async fn corrupt_backup_is_reported_and_not_restored() {
 async fn killed_backup_resumes_without_keyspace_history() {
     const KEYS: u8 = 20;
     let cluster = start_empty_cluster(1).await;
-    run(&cluster, 0, "keyspace alter default --history 0").await;
+    cluster
+        .expect(0, "keyspace alter default --history 0")
+        .await;
     let (dir, client) = (
         cluster.dir().join("backups").display().to_string(),
         cluster.client(),
@@ -252,11 +262,8 @@ async fn killed_backup_resumes_without_keyspace_history() {
     for key in 0..KEYS {
         client.put(vec![key], vec![key; 1 << 20]).await.unwrap();
     }
-    let mut slow = cluster
-        .command()
-        .args(["backup", "create", &dir, "--rate", "3"])
-        .spawn()
-        .unwrap();
+    let mut slow = cluster.command(&["backup", "create", &dir, "--rate", "3"]);
+    let mut slow = slow.spawn().unwrap();
     let has_draft = || {
         walkdir::WalkDir::new(&dir)
             .into_iter()
@@ -265,26 +272,26 @@ async fn killed_backup_resumes_without_keyspace_history() {
     };
     wait_until("a draft", Duration::from_secs(60), async || has_draft()).await;
     slow.kill().await.unwrap();
-    run(&cluster, 3, &format!("backup describe {dir}")).await;
+    cluster.expect(3, &format!("backup describe {dir}")).await;
     client.delete(vec![KEYS - 1]).await.unwrap();
-    expect_stderr(
-        &cluster,
-        0,
-        &format!("backup create {dir}"),
-        "resuming interrupted backup",
-    )
-    .await;
-    let stored: usize = files(Path::new(&dir)).values().map(Vec::len).sum();
+    cluster
+        .expect_stderr(
+            0,
+            &format!("backup create {dir}"),
+            "resuming interrupted backup",
+        )
+        .await;
+    let stored: usize = read_tree(&dir).values().map(Vec::len).sum();
     assert_eq!(
         stored >> 20,
         usize::from(KEYS),
         "each value must be stored once"
     );
-    let preview = run(
-        &cluster,
-        0,
-        &format!("backup restore {dir} --keyspace default=copy --dry-run -o json"),
-    )
-    .await;
+    let preview = cluster
+        .expect(
+            0,
+            &format!("backup restore {dir} --keyspace default=copy --dry-run -o json"),
+        )
+        .await;
     assert_eq!(preview.json()["keyspaces"][0]["keys"], KEYS - 1);
 }

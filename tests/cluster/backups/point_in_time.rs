@@ -13,8 +13,8 @@ use quorate_types::{Revision, Timestamp};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::{sleep, timeout};
 
-use super::{at_level, run, start_empty_cluster};
-use crate::harness::{Cluster, READY_TIMEOUT, count_from_env, wait_until};
+use super::start_empty_cluster;
+use crate::harness::{Cluster, READY_TIMEOUT, count_from_env, wait_until, write_at};
 
 const SECOND_MICROSECONDS: u64 = 1_000_000;
 /// Leaves the nodes time for the backup on a small machine.
@@ -54,7 +54,7 @@ async fn load(client: &Client, mut rng: SeededRng, probes: &mut Vec<(Timestamp, 
         let value = rng.next_u64().to_string();
         let blind = WriteOptions {
             context: rng.percent(30).then(Bytes::new),
-            ..at_level("eventual:one")
+            ..write_at("eventual:one")
         };
         // Errors are ignored: the expected state is read from the cluster's own history.
         let _ = client.put_with(one.clone(), value.clone(), blind).await;
@@ -66,7 +66,7 @@ async fn load(client: &Client, mut rng: SeededRng, probes: &mut Vec<(Timestamp, 
         let _ = bank.txn(both, WriteOptions::default()).await;
         let sent = SystemClock.now();
         if eventual
-            .put_with("pulse", sent.to_string(), at_level("eventual:all"))
+            .put_with("pulse", sent.to_string(), write_at("eventual:all"))
             .await
             .is_ok()
         {
@@ -77,7 +77,8 @@ async fn load(client: &Client, mut rng: SeededRng, probes: &mut Vec<(Timestamp, 
 }
 
 async fn last_saved_revision(cluster: &Cluster, dir: &str) -> u64 {
-    run(cluster, 0, &format!("backup describe {dir} -o json"))
+    cluster
+        .expect(0, &format!("backup describe {dir} -o json"))
         .await
         .json()["revision"]
         .as_u64()
@@ -86,8 +87,7 @@ async fn last_saved_revision(cluster: &Cluster, dir: &str) -> u64 {
 
 async fn follow(cluster: &Cluster, dir: &str, extra_args: &[&str]) -> tokio::process::Child {
     let mut follower = cluster
-        .command()
-        .args(["backup", "follow", dir])
+        .command(&["backup", "follow", dir])
         .args(extra_args)
         .stderr(Stdio::piped())
         .spawn()
@@ -126,15 +126,17 @@ async fn record_states(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn destroyed_cluster_is_restored_to_any_second() {
     let (mut cluster, mut rng) = (start_empty_cluster(3).await, SeededRng::new(24));
-    run(&cluster, 0, "keyspace create bank --mode strong").await;
-    run(&cluster, 0, "range split 5 --keyspace bank").await;
-    run(
-        &cluster,
-        0,
-        "keyspace create beside --mode eventual --conflict last_write_wins",
-    )
-    .await;
-    run(&cluster, 0, "put pulse 0 --keyspace beside").await;
+    cluster
+        .expect(0, "keyspace create bank --mode strong")
+        .await;
+    cluster.expect(0, "range split 5 --keyspace bank").await;
+    cluster
+        .expect(
+            0,
+            "keyspace create beside --mode eventual --conflict last_write_wins",
+        )
+        .await;
+    cluster.expect(0, "put pulse 0 --keyspace beside").await;
     for round in 0..count_from_env("QUORATE_ROUNDS", 2) {
         let work = tempfile::tempdir().unwrap();
         let (dir, client, mut probes) =
@@ -156,13 +158,10 @@ async fn destroyed_cluster_is_restored_to_any_second() {
             .nth(rng.below(states.len() as u64) as usize)
             .unwrap();
         let at = Timestamp(*second).to_rfc3339();
-        let restored = run(
-            &cluster,
-            0,
-            &format!("backup restore {dir} --at {at} -o json"),
-        )
-        .await
-        .json();
+        let restored = cluster
+            .expect(0, &format!("backup restore {dir} --at {at} -o json"))
+            .await
+            .json();
         assert_eq!(
             state(&cluster.client(), None).await,
             *expected,
@@ -180,7 +179,8 @@ async fn destroyed_cluster_is_restored_to_any_second() {
             .iter()
             .rfind(|(_, acknowledged)| acknowledged.0 <= as_of)
             .map_or(0, |(sent, _)| sent.0);
-        let probe: u64 = run(&cluster, 0, "get pulse --keyspace beside")
+        let probe: u64 = cluster
+            .expect(0, "get pulse --keyspace beside")
             .await
             .text()
             .parse()
@@ -197,12 +197,13 @@ async fn destroyed_cluster_is_restored_to_any_second() {
 async fn lock_held_between_backup_passes_is_restored_with_its_lease() {
     let cluster = start_empty_cluster(1).await;
     let dir = &cluster.dir().join("backups").display().to_string();
-    run(&cluster, 0, &format!("backup create {dir}")).await;
-    run(&cluster, 0, "lease grant --ttl 10m --id c7").await;
-    let lock_revision = &run(&cluster, 0, "put lock mine --lease c7 -o json")
+    cluster.expect(0, &format!("backup create {dir}")).await;
+    cluster.expect(0, "lease grant --ttl 10m --id c7").await;
+    let lock_revision = &cluster
+        .expect(0, "put lock mine --lease c7 -o json")
         .await
         .json()["revision"];
-    run(&cluster, 0, "lease revoke c7").await;
+    cluster.expect(0, "lease revoke c7").await;
     let mut follower = follow(&cluster, dir, &[]).await;
     follower.kill().await.unwrap();
     // The restore point is found even though newer backups have started.
@@ -217,15 +218,15 @@ async fn lock_held_between_backup_passes_is_restored_with_its_lease() {
     })
     .await;
     follower.kill().await.unwrap();
-    run(
-        &cluster,
-        0,
-        &format!("backup restore {dir} --at {lock_revision} --keyspace default=then"),
-    )
-    .await;
-    run(&cluster, 0, "get lock --keyspace then").await;
-    run(&cluster, 0, "lease revoke c7 --keyspace then").await;
-    run(&cluster, 3, "get lock --keyspace then").await;
+    cluster
+        .expect(
+            0,
+            &format!("backup restore {dir} --at {lock_revision} --keyspace default=then"),
+        )
+        .await;
+    cluster.expect(0, "get lock --keyspace then").await;
+    cluster.expect(0, "lease revoke c7 --keyspace then").await;
+    cluster.expect(3, "get lock --keyspace then").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -233,19 +234,20 @@ async fn restore_uses_latest_point_across_overlapping_backups() {
     let cluster = start_empty_cluster(1).await;
     let dir = &cluster.dir().join("backups").display().to_string();
     let mut follower = follow(&cluster, dir, &["--every", "200ms"]).await;
-    run(&cluster, 0, &format!("backup create {dir} --full")).await;
+    cluster
+        .expect(0, &format!("backup create {dir} --full"))
+        .await;
     let last = cluster.client().put("last", "").await.unwrap().revision;
     wait_until("the put in the backup", READY_TIMEOUT, async || {
         last_saved_revision(&cluster, dir).await >= last.0
     })
     .await;
     follower.kill().await.unwrap();
-    run(&cluster, 0, &format!("backup expire {dir} --older-than 0s")).await;
-    run(
-        &cluster,
-        0,
-        &format!("backup restore {dir} --keyspace default=copy"),
-    )
-    .await;
-    run(&cluster, 0, "get last --keyspace copy").await;
+    cluster
+        .expect(0, &format!("backup expire {dir} --older-than 0s"))
+        .await;
+    cluster
+        .expect(0, &format!("backup restore {dir} --keyspace default=copy"))
+        .await;
+    cluster.expect(0, "get last --keyspace copy").await;
 }

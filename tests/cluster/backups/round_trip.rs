@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{Client, ClientOptions, Entry, Got, ReadOptions, WriteOptions};
+use quorate_client::{Client, Entry, Got, ReadOptions, WriteOptions};
 use quorate_types::LeaseId;
 use quorate_types::rng::SeededRng;
 
-use super::{at_level, run, start_empty_cluster};
-use crate::harness::{Cluster, READY_TIMEOUT, count_from_env};
+use super::start_empty_cluster;
+use crate::harness::{Cluster, count_from_env, read_at, write_at};
 
 /// Keyspace names and extra options. Each name encodes the mode and the conflict policy.
 const KINDS: [(&str, &str); 14] = [
@@ -46,7 +46,7 @@ async fn write(client: &Client, rng: &mut SeededRng) {
     let key = KEYS[rng.below(KEYS.len() as u64) as usize];
     let deletes = rng.percent(20);
     let is_strong = mode == "strong" || mode == "mixed" && (deletes || rng.percent(40));
-    let mut options = at_level(if is_strong {
+    let mut options = write_at(if is_strong {
         "linearizable"
     } else {
         "eventual:all"
@@ -136,10 +136,7 @@ async fn dump_keyspace(client: &Client) -> Vec<String> {
 
 /// Checks that a context covers all restored values, and none written after it was read.
 async fn check_contexts(client: &Client) {
-    let read = ReadOptions {
-        ladder: at_level("eventual:all").ladder,
-        ..ReadOptions::default()
-    };
+    let read = read_at("eventual:all");
     for key in KEYS {
         let restored = client.get_with(key, read.clone()).await.unwrap();
         let count = |got: &Got| {
@@ -156,7 +153,7 @@ async fn check_contexts(client: &Client) {
         ] {
             let options = WriteOptions {
                 context: Some(context),
-                ..at_level("eventual:all")
+                ..write_at("eventual:all")
             };
             client.put_with(key, "new", options).await.unwrap();
             let got = client.get_with(key, read.clone()).await.unwrap();
@@ -166,10 +163,7 @@ async fn check_contexts(client: &Client) {
 }
 
 fn clients(cluster: &Cluster) -> [Client; KINDS.len()] {
-    let client = cluster.client_with(ClientOptions {
-        timeout: READY_TIMEOUT,
-        ..ClientOptions::default()
-    });
+    let client = cluster.persistent_client();
     KINDS.map(|(name, _)| client.keyspace(name).unwrap())
 }
 
@@ -177,9 +171,7 @@ fn clients(cluster: &Cluster) -> [Client; KINDS.len()] {
 async fn populate(cluster: &Cluster, dir: &str, split_keys: &[&str], rng: &mut SeededRng) {
     for ((name, extra_args), client) in KINDS.into_iter().zip(clients(cluster)) {
         let (mode, policy) = mode_and_policy(name);
-        run(
-            cluster,
-            0,
+        cluster.expect(0,
             &format!("keyspace create {name} --mode {mode} --conflict {policy} --timeout 60s {extra_args}"),
         )
         .await;
@@ -198,15 +190,15 @@ async fn populate(cluster: &Cluster, dir: &str, split_keys: &[&str], rng: &mut S
             "strong-siblings-forgets",
             "mixed-siblings",
         ] {
-            run(
-                cluster,
-                0,
-                &format!("range split {split_key} --keyspace {name} --timeout 60s"),
-            )
-            .await;
+            cluster
+                .expect(
+                    0,
+                    &format!("range split {split_key} --keyspace {name} --timeout 60s"),
+                )
+                .await;
         }
-        run(cluster, 0, &format!("backup create {dir}")).await;
-        let verified = run(cluster, 0, &format!("backup verify {dir}")).await;
+        cluster.expect(0, &format!("backup create {dir}")).await;
+        let verified = cluster.expect(0, &format!("backup verify {dir}")).await;
         assert_eq!(verified.stderr, "", "every keyspace has a digest");
     }
 }
@@ -223,14 +215,14 @@ async fn indexes_and_eviction_limit_are_restored() {
         "index create by-value --keyspace users --on value --unique",
         &format!("backup create {dir}"),
     ] {
-        run(&original, 0, line).await;
+        original.expect(0, line).await;
     }
     let restored = start_empty_cluster(1).await;
-    run(&restored, 0, &format!("backup restore {dir}")).await;
+    restored.expect(0, &format!("backup restore {dir}")).await;
     let query = "query --keyspace users --index by-value --equals 1 --keys-only";
-    assert_eq!(run(&restored, 0, query).await.text(), "ada");
-    run(&restored, 4, "put eve 1 --keyspace users").await;
-    let shown = run(&restored, 0, "keyspace show pages -o json").await;
+    assert_eq!(restored.expect(0, query).await.text(), "ada");
+    restored.expect(4, "put eve 1 --keyspace users").await;
+    let shown = restored.expect(0, "keyspace show pages -o json").await;
     assert_eq!(shown.json()["evict_above_bytes"], 5000);
 }
 
@@ -255,7 +247,7 @@ async fn restore_and_compare(nodes: u64, split_keys: &[&str], seed: u64) {
     let expected = futures::future::join_all(clients(&original).iter().map(dump_keyspace)).await;
     drop(original);
     let restored = start_empty_cluster(nodes).await;
-    run(&restored, 0, &format!("backup restore {dir}")).await;
+    restored.expect(0, &format!("backup restore {dir}")).await;
     for (client, expected) in clients(&restored).iter().zip(expected) {
         assert_eq!(dump_keyspace(client).await, expected, "seed {seed}");
         if let ("mixed" | "eventual", "siblings") = mode_and_policy(client.keyspace_name()) {

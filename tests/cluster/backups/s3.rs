@@ -1,17 +1,19 @@
 //! Encrypted backups to a real S3 server (rclone) on loopback, behind a fault-injecting proxy.
 
 use std::net::SocketAddr;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use quorate_lab::process::Process;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 
-use super::{files, run, start_empty_cluster};
-use crate::harness::{READY_TIMEOUT, free_address, run_to_completion, wait_until};
+use super::start_empty_cluster;
+use crate::cli::run_to_completion;
+use crate::files::read_tree;
+use crate::harness::{free_address, wait_for_port};
 
 #[derive(Clone, Copy, PartialEq)]
 enum Fault {
@@ -113,15 +115,8 @@ async fn backups_survive_errors_slow_responses_and_truncated_uploads() {
             &format!("--addr={address}"),
         ])
         .arg(&root);
-    let _server = server
-        .stderr(Stdio::null())
-        .kill_on_drop(true)
-        .spawn()
-        .unwrap();
-    wait_until("the S3 server", READY_TIMEOUT, async || {
-        TcpStream::connect(address).await.is_ok()
-    })
-    .await;
+    let _server = Process::start(&mut server, &cluster.dir().join("rclone.log")).unwrap();
+    wait_for_port(address).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let request_counts = Arc::<[AtomicUsize; 2]>::default();
@@ -132,7 +127,7 @@ async fn backups_survive_errors_slow_responses_and_truncated_uploads() {
         }
     });
     let backup = async |code, secret: &str, line: &str| {
-        let mut command = cluster.command();
+        let mut command = cluster.command("backup");
         command
             .env_clear()
             .env("QUORATE_ENDPOINTS", cluster.endpoints().join(","))
@@ -143,10 +138,7 @@ async fn backups_survive_errors_slow_responses_and_truncated_uploads() {
             ("AWS_SECRET_ACCESS_KEY", secret),
             ("AWS_ALLOW_HTTP", "true"),
         ]);
-        command
-            .arg("backup")
-            .args(line.split(' '))
-            .arg("s3://bucket/some/path");
+        command.args(line.split(' ')).arg("s3://bucket/some/path");
         let output = run_to_completion(command, b"").await;
         assert_eq!(output.code, code, "{line}: {output:?}");
     };
@@ -167,11 +159,11 @@ async fn backups_survive_errors_slow_responses_and_truncated_uploads() {
         backup(0, "secret", line).await;
     }
     assert!(
-        run(&cluster, 0, "scan --keyspace copy").await.stdout
-            == run(&cluster, 0, "scan").await.stdout
+        cluster.expect(0, "scan --keyspace copy").await.stdout
+            == cluster.expect(0, "scan").await.stdout
     );
     assert!(request_counts[1].load(Ordering::Relaxed) > UPLOAD_FAULTS.len());
-    let stored = files(&root);
+    let stored = read_tree(&root);
     assert_eq!(stored.len(), 4, "{:?}", stored.keys());
     assert!(
         stored

@@ -1,7 +1,7 @@
 //! After a majority is lost, salvage builds a cluster from the surviving directories without changing them.
 
-use super::{expect_stderr, files, run, start_empty_cluster};
-use crate::harness::{READY_TIMEOUT, wait_until};
+use super::start_empty_cluster;
+use crate::files::read_tree;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn salvage_combines_data_from_all_surviving_dirs() {
@@ -15,11 +15,13 @@ async fn salvage_combines_data_from_all_surviving_dirs() {
         "lease grant --ttl 10m --id c7",
         "put lock mine --lease c7",
     ] {
-        run(&cluster, 0, line).await;
+        cluster.expect(0, line).await;
     }
     let [one, two, to] =
         ["node-1", "node-2", "new"].map(|name| cluster.dir().join(name).display().to_string());
-    expect_stderr(&cluster, 2, &format!("salvage {one} --to {to}"), "in use").await;
+    cluster
+        .expect_stderr(2, &format!("salvage {one} --to {to}"), "in use")
+        .await;
     // Node 1 misses a split and later writes. Then nodes 2 and 1 each accept writes in isolation.
     cluster.node(1).kill();
     cluster.ready().await;
@@ -32,7 +34,7 @@ async fn salvage_combines_data_from_all_surviving_dirs() {
         "delete gone --keyspace visits",
         "user create ada",
     ] {
-        run(&cluster, 0, &format!("{line} --timeout 20s")).await;
+        cluster.expect(0, &format!("{line} --timeout 20s")).await;
     }
     cluster.node(3).kill();
     for id in [2, 1] {
@@ -44,37 +46,35 @@ async fn salvage_combines_data_from_all_surviving_dirs() {
             cluster.node(id).listen
         );
         let get = format!("get n --keyspace visits {alone}");
-        wait_until("the node", READY_TIMEOUT, async || {
-            cluster.run(&get.split(' ').collect::<Vec<_>>()).await.code == 0
-        })
-        .await;
-        run(&cluster, 0, &format!("put alone-{id} here {alone}")).await;
-        run(
-            &cluster,
-            0,
-            &format!("incr n {id}0 --keyspace visits {alone}"),
-        )
-        .await;
+        cluster.wait_for_success(&get).await;
+        cluster
+            .expect(0, &format!("put alone-{id} here {alone}"))
+            .await;
+        cluster
+            .expect(0, &format!("incr n {id}0 --keyspace visits {alone}"))
+            .await;
         cluster.node(id).kill();
     }
 
-    let before = [&one, &two].map(|dir| files(dir.as_ref()));
-    let report_one = run(&cluster, 0, &format!("salvage {one} --to {to}-1 --nodes 1"))
+    let before = [&one, &two].map(|dir| read_tree(dir));
+    let report_one = cluster
+        .expect(0, &format!("salvage {one} --to {to}-1 --nodes 1"))
         .await
         .text();
     assert!(
         report_one.contains("1 of 3") && report_one.contains("writes after"),
         "{report_one}"
     );
-    let report_two = run(&cluster, 0, &format!("salvage {one} {two} --to {to}"))
+    let report_two = cluster
+        .expect(0, &format!("salvage {one} {two} --to {to}"))
         .await
         .text();
     assert!(
         report_two.contains("only node 3 had") && !report_two.contains("writes after"),
         "{report_two}"
     );
-    assert!(before == [&one, &two].map(|dir| files(dir.as_ref())));
-    run(&cluster, 4, &format!("salvage {one} --to {to}")).await;
+    assert!(before == [&one, &two].map(|dir| read_tree(dir)));
+    cluster.expect(4, &format!("salvage {one} --to {to}")).await;
 
     for id in cluster.ids() {
         let node = cluster.node(id);
@@ -84,15 +84,15 @@ async fn salvage_combines_data_from_all_surviving_dirs() {
     }
     cluster.ready().await;
     assert_eq!(
-        run(&cluster, 0, "scan").await.text(),
+        cluster.expect(0, "scan").await.text(),
         "a\tnew\nalone-1\there\nalone-2\there\nlock\tmine\nready\t\nz\tnew"
     );
     assert_eq!(
-        run(&cluster, 0, "get n --keyspace visits").await.text(),
+        cluster.expect(0, "get n --keyspace visits").await.text(),
         "35"
     );
-    run(&cluster, 3, "get gone --keyspace visits").await;
-    assert!(run(&cluster, 0, "user list").await.text().contains("ada"));
-    run(&cluster, 0, "lease revoke c7").await;
-    run(&cluster, 3, "get lock").await;
+    cluster.expect(3, "get gone --keyspace visits").await;
+    assert!(cluster.expect(0, "user list").await.text().contains("ada"));
+    cluster.expect(0, "lease revoke c7").await;
+    cluster.expect(3, "get lock").await;
 }

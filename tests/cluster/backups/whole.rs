@@ -2,25 +2,20 @@
 
 use quorate_proto::v1;
 
-use super::{expect_stderr, run, start_empty_cluster};
+use super::start_empty_cluster;
 use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
-
-async fn run_all(cluster: &Cluster, lines: &[&str]) {
-    for line in lines {
-        run(cluster, 0, line).await;
-    }
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keyspaces_are_counted_at_the_source_and_restored_with_their_options() {
     let source = start_empty_cluster(1).await;
     let other = source.start_another(1).await;
     let dir = source.dir().join("backups").display().to_string();
-    run_all(&other, &["upgrade finish", "keyspace create carts"]).await;
+    other
+        .run_all(&["upgrade finish", "keyspace create carts"])
+        .await;
     let endpoints = other.endpoints().join(",");
-    run_all(
-        &source,
-        &[
+    source
+        .run_all(&[
             &format!("link create east {endpoints} --keyspace carts"),
             "keyspace create orders --mode strong --lease-reads 200ms --split auto --history 0",
             "keyspace create seen --mode eventual --partitioning hash(2)",
@@ -30,19 +25,17 @@ async fn keyspaces_are_counted_at_the_source_and_restored_with_their_options() {
             &format!("backup create {dir}"),
             "delete 1 --keyspace orders",
             "put 3 paid --keyspace orders",
-        ],
-    )
-    .await;
-    expect_stderr(
-        &source,
-        2,
-        "keyspace alter seen --quota 1GB",
-        "--evict-above",
-    )
-    .await;
-    expect_stderr(&source, 0, "keyspace alter seen --history 1h", "no effect").await;
-    run(&source, 0, "keyspace alter orders --quota 1GB").await;
-    let saved = run(&source, 0, &format!("backup create {dir} -o json"))
+        ])
+        .await;
+    source
+        .expect_stderr(2, "keyspace alter seen --quota 1GB", "--evict-above")
+        .await;
+    source
+        .expect_stderr(0, "keyspace alter seen --history 1h", "no effect")
+        .await;
+    source.expect(0, "keyspace alter orders --quota 1GB").await;
+    let saved = source
+        .expect(0, &format!("backup create {dir} -o json"))
         .await
         .json();
     for (name, keys) in [("default", 0), ("orders", 2), ("seen", 1)] {
@@ -50,18 +43,18 @@ async fn keyspaces_are_counted_at_the_source_and_restored_with_their_options() {
         let found = keyspaces.find(|it| it["name"] == name).unwrap();
         assert_eq!(found["keys"], keys, "{name}");
     }
-    run(&source, 0, &format!("backup verify {dir}")).await;
+    source.expect(0, &format!("backup verify {dir}")).await;
 
-    run(
-        &other,
-        0,
-        &format!("backup restore {dir} --keyspace orders"),
-    )
-    .await;
-    let scanned = run(&other, 0, "scan --keys-only --keyspace orders").await;
+    other
+        .expect(0, &format!("backup restore {dir} --keyspace orders"))
+        .await;
+    let scanned = other.expect(0, "scan --keys-only --keyspace orders").await;
     assert_eq!(scanned.text(), "2\n3");
     let options = async |cluster: &Cluster| {
-        let mut shown = run(cluster, 0, "keyspace show orders -o json").await.json();
+        let mut shown = cluster
+            .expect(0, "keyspace show orders -o json")
+            .await
+            .json();
         let fields = shown.as_object_mut().unwrap();
         fields.retain(|name, _| name != "id" && name != "ranges");
         shown
@@ -69,18 +62,17 @@ async fn keyspaces_are_counted_at_the_source_and_restored_with_their_options() {
     assert_eq!(options(&other).await, options(&source).await);
 
     // The location now gets a newer backup from another cluster.
-    run(&other, 0, &format!("backup create {dir}")).await;
+    other.expect(0, &format!("backup create {dir}")).await;
     let (id, restore) = (
         saved["id"].as_str().unwrap(),
         format!("backup restore {dir}"),
     );
-    expect_stderr(&other, 2, &format!("{restore} --keyspace orders=again"), id).await;
-    run(
-        &other,
-        0,
-        &format!("{restore} {id} --keyspace orders=again"),
-    )
-    .await;
+    other
+        .expect_stderr(2, &format!("{restore} --keyspace orders=again"), id)
+        .await;
+    other
+        .expect(0, &format!("{restore} {id} --keyspace orders=again"))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -145,10 +137,12 @@ async fn unique_index_is_enforced_when_the_keyspace_opens() {
 async fn backup_reports_that_an_unreachable_node_may_have_eventual_writes() {
     let mut cluster = start_empty_cluster(3).await;
     let dir = cluster.dir().join("backups").display().to_string();
-    run(&cluster, 0, "keyspace create seen --mode eventual").await;
+    cluster
+        .expect(0, "keyspace create seen --mode eventual")
+        .await;
     let create = format!("backup create {dir} --keyspace seen");
     let is_silent = async |cluster: &Cluster| {
-        let ran = cluster.run(&Vec::from_iter(create.split(' '))).await;
+        let ran = cluster.run(&create).await;
         (ran.code == 0).then(|| !ran.stderr.contains("eventual writes"))
     };
     wait_until("a complete backup", READY_TIMEOUT, async || {

@@ -4,7 +4,8 @@ use serde_json::json;
 use tokio::process::Command;
 
 use super::Api;
-use crate::harness::{Cluster, READY_TIMEOUT, run_to_completion, wait_until};
+use crate::cli::run_to_completion;
+use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 use crate::tools;
 
 const BULK: &str = "POST /ofrep/v1/evaluate/flags";
@@ -26,7 +27,7 @@ async fn providers_evaluate_flags_with_and_without_a_majority() {
         .await
         .expect(200)
         .echo("etag", "If-None-Match");
-    cluster.expect_line(0, "range split flags/m").await;
+    cluster.expect(0, "range split flags/m").await;
     let staff = json!({"if": [{"attribute": "team", "values": ["staff"]}], "serve": "b"});
     for (name, mut flag) in [
         (

@@ -105,9 +105,9 @@ async fn values_round_trip_and_invalid_requests_change_nothing() {
     );
 
     cluster
-        .expect_line(0, "keyspace create hits --conflict counter")
+        .expect(0, "keyspace create hits --conflict counter")
         .await;
-    cluster.expect_line(0, "incr page --keyspace hits").await;
+    cluster.expect(0, "incr page --keyspace hits").await;
     assert_eq!(
         api.get("/v1/kv/page?keyspace=hits&level=eventual:one")
             .await
@@ -132,7 +132,7 @@ async fn watches_and_lists_continue_at_another_node_after_a_split() {
         .await
         .echo("etag", "If-None-Match");
 
-    cluster.expect_line(0, "range split app/m").await;
+    cluster.expect(0, "range split app/m").await;
     client.put("app/prod/log", "warn").await.unwrap();
     let page = first
         .get("/v1/kv?prefix=app/&limit=1")
@@ -180,22 +180,15 @@ async fn permissions_and_audit_apply() {
         "user add ann --role app",
         "user add root --role root",
     ] {
-        cluster.expect_line(0, line).await;
+        cluster.expect(0, line).await;
     }
-    let root = cluster.expect_line(0, "token create root").await.text();
+    let root = cluster.expect(0, "token create root").await.text();
     let ann = format!(
         "Authorization: Bearer {}",
-        cluster.expect_line(0, "token create ann").await.text()
+        cluster.expect(0, "token create ann").await.text()
     );
-    let as_root = async |line: &str| {
-        let mut command = cluster.command();
-        command
-            .args(line.split(' '))
-            .env("QUORATE_ACCESS_TOKEN", &root);
-        let output = crate::harness::run_to_completion(command, b"").await;
-        assert_eq!(output.code, 0, "{output:?}");
-    };
-    as_root("auth enable").await;
+    let root = cluster.cli().with_token(&root);
+    root.expect(0, "auth enable").await;
 
     for line in [
         "GET /v1/kv/other",
@@ -215,7 +208,8 @@ async fn permissions_and_audit_apply() {
         .await
         .expect(200);
     let mut events = api.watch("prefix=app/", &[&ann]).await;
-    as_root("role revoke app read,write --prefix app/").await;
+    root.expect(0, "role revoke app read,write --prefix app/")
+        .await;
     assert_eq!(events.next("failure").await["reason"], "PERMISSION_DENIED");
 
     let audit = cluster.node(1).dir.join("audit");

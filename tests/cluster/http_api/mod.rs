@@ -9,45 +9,13 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
+use crate::cli::run_to_completion;
 use crate::doc_examples::run_doc_page;
-use crate::harness::{Cluster, READY_TIMEOUT, run_to_completion};
+use crate::harness::{Cluster, READY_TIMEOUT};
+use crate::http::Reply;
 
 /// The base URL of one node's API.
 pub struct Api(String);
-
-#[derive(Debug)]
-pub struct Reply {
-    status: u16,
-    head: String,
-    pub body: Vec<u8>,
-}
-
-impl Reply {
-    #[track_caller]
-    pub fn expect(self, status: u16) -> Reply {
-        assert_eq!(self.status, status, "{}\n{}", self.head, self.text());
-        self
-    }
-
-    pub fn text(&self) -> String {
-        String::from_utf8_lossy(&self.body).into_owned()
-    }
-
-    pub fn json(&self) -> Value {
-        serde_json::from_slice(&self.body).unwrap()
-    }
-
-    fn header(&self, name: &str) -> Option<&str> {
-        self.head
-            .lines()
-            .find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
-    }
-
-    /// The request header `to`, with the value of this response's header `from`.
-    fn echo(&self, from: &str, to: &str) -> String {
-        format!("{to}: {}", self.header(from).expect(from))
-    }
-}
 
 impl Api {
     pub fn of(cluster: &mut Cluster, node: u64) -> Api {
@@ -155,7 +123,7 @@ async fn guide_examples_match_output() {
 #[ignore = "needs curl and python"]
 async fn openapi_description_matches_the_server() {
     let mut cluster = Cluster::start(1).await;
-    cluster.expect_line(0, "flag set a true").await;
+    cluster.expect(0, "flag set a true").await;
     let api = Api::of(&mut cluster, 1);
     let description = api.get("/v1/openapi.yaml").await.expect(200);
     let mut python = Command::new(crate::tools::python("openapi_spec_validator, requests"));

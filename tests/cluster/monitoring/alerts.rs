@@ -6,8 +6,9 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, clean_command, run_to_completion};
-use crate::ports::expect;
+use crate::cli::{Cli, expect_success};
+use crate::harness::Cluster;
+use crate::http::expect;
 
 /// Each incident lasts from minute 20 to minute 100, with one sample per minute.
 const INCIDENTS: &str = include_str!("incidents.txt");
@@ -45,10 +46,7 @@ fn data_lines(text: &str) -> impl Iterator<Item = &str> {
 async fn each_alert_fires_for_its_incident_and_clears() {
     let mut cluster = Cluster::start(3).await;
     let http = cluster.node(1).http;
-    let page = async |line: &str| {
-        let response = expect(200, http, line, &[]).await;
-        response.split_once("\r\n\r\n").unwrap().1.to_owned()
-    };
+    let page = async |line: &str| expect(200, http, line, &[]).await.text();
     let (rules, metrics) = (page("GET /rules").await, page("GET /metrics").await);
 
     // The counters of a real node, as they are after its start, raise no alert. Its gauges depend on the machine.
@@ -86,10 +84,9 @@ async fn each_alert_fires_for_its_incident_and_clears() {
     let suite = json!({"rule_files": ["rules.yaml"], "tests": tests});
     fs::write(cluster.dir().join("tests.yaml"), suite.to_string()).unwrap();
     crate::tools::require("promtool", &["--version"], "promtool in PATH");
-    let mut promtool = clean_command("promtool");
+    let mut promtool = Cli::default().program("promtool");
     promtool
         .args(["test", "rules", "tests.yaml"])
         .current_dir(cluster.dir());
-    let output = run_to_completion(promtool, b"").await;
-    assert_eq!(output.code, 0, "{}{}", output.text(), output.stderr);
+    expect_success(promtool).await;
 }

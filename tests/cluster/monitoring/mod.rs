@@ -2,10 +2,9 @@
 
 mod alerts;
 
-use crate::harness::{
-    Cluster, READY_TIMEOUT, free_address, quorate_command, run_to_completion, wait_until,
-};
-use crate::ports::{expect, fetch};
+use crate::cli::Cli;
+use crate::harness::{Cluster, READY_TIMEOUT, free_address, wait_for_port, wait_until};
+use crate::http::{expect, fetch, wait_for_response};
 
 #[tokio::test]
 async fn failovers_count_as_leader_changes() {
@@ -13,7 +12,7 @@ async fn failovers_count_as_leader_changes() {
     let mut cluster = Cluster::start(3).await;
     // A new group in the metrics shows that the node has sampled the current leaders.
     let groups = cluster.client().admin().status().await.unwrap().nodes[0].ranges;
-    cluster.expect_line(0, "keyspace create marker").await;
+    cluster.expect(0, "keyspace create marker").await;
     let leader = cluster.leader().await;
     let follower = leader % 3 + 1;
     wait_until("a sample", READY_TIMEOUT, async || {
@@ -30,15 +29,11 @@ async fn failovers_count_as_leader_changes() {
 
 #[tokio::test]
 async fn expired_certificate_fails_readiness_until_it_is_replaced() {
-    let mut cluster = Cluster::launch(0);
+    let mut cluster = Cluster::empty();
     let certs = format!("--certs-dir={}", cluster.dir().join("certs").display());
     let (probes, listen) = (free_address(), free_address());
-    let cert = async |line: &str| {
-        let mut command = quorate_command();
-        command.arg("cert").args(line.split(' ')).arg(&certs);
-        let output = run_to_completion(command, b"").await;
-        assert_eq!(output.code, 0, "{output:?}");
-    };
+    let cli = Cli::default();
+    let cert = async |line: &str| cli.expect(0, &format!("cert {line} {certs}")).await;
     cert("create-ca").await;
     cert("create-node 127.0.0.1").await;
     cluster.add(
@@ -46,16 +41,8 @@ async fn expired_certificate_fails_readiness_until_it_is_replaced() {
         listen,
         vec![certs.clone(), format!("--metrics-listen={probes}")],
     );
-    wait_until("the port", READY_TIMEOUT, async || {
-        tokio::net::TcpStream::connect(probes).await.is_ok()
-    })
-    .await;
-    let wait_for = async |text: &str| {
-        wait_until(text, READY_TIMEOUT, async || {
-            fetch(probes, "GET /readyz", &[]).await.contains(text)
-        })
-        .await;
-    };
+    wait_for_port(probes).await;
+    let wait_for = async |text: &str| wait_for_response(probes, "GET /readyz", text).await;
     wait_for("200 OK").await;
     cert("create-node 127.0.0.1 --overwrite --valid-for=6s").await;
     wait_for("node.crt expired").await;
@@ -73,26 +60,20 @@ async fn expired_certificate_fails_readiness_until_it_is_replaced() {
 #[tokio::test]
 async fn advised_commands_succeed() {
     let mut cluster = Cluster::start(4).await;
-    cluster.expect_line(0, "upgrade finish").await;
+    cluster.expect(0, "upgrade finish").await;
     cluster.node(4).kill();
     follow_advice(&cluster, "node remove 4 --force").await;
     cluster
-        .expect_line(0, "keyspace create single --replication 1")
+        .expect(0, "keyspace create single --replication 1")
         .await;
     follow_advice(&cluster, "keyspace alter single --replication 3").await;
 }
 
 /// Waits until `advise` suggests a command, runs it, and waits until the suggestion is gone.
 async fn follow_advice(cluster: &Cluster, command: &str) {
-    let is_advised = async || {
-        cluster
-            .expect_line(0, "advise")
-            .await
-            .text()
-            .contains(command)
-    };
+    let is_advised = async || cluster.expect(0, "advise").await.text().contains(command);
     wait_until(command, READY_TIMEOUT, &is_advised).await;
-    cluster.expect_line(0, command).await;
+    cluster.expect(0, command).await;
     wait_until("the notice to end", READY_TIMEOUT, async || {
         !is_advised().await
     })

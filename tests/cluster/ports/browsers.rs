@@ -1,7 +1,7 @@
 //! What browsers and proxies need: allowed hosts and origins, and watches that `EventSource` retries.
 
-use super::expect;
 use crate::harness::Cluster;
+use crate::http::expect;
 
 #[tokio::test]
 async fn only_listed_hosts_and_origins_can_read() {
@@ -27,7 +27,7 @@ async fn only_listed_hosts_and_origins_can_read() {
     for line in ["POST /ofrep/v1/evaluate/flags", "GET /v1/kv/ready"] {
         let response = expect(200, http, line, &[listed]).await;
         assert!(
-            response.contains("allow-origin: https://app.example\r"),
+            response.contains("allow-origin: https://app.example\n"),
             "{response}"
         );
         let response = expect(403, http, line, &[other]).await;
@@ -43,7 +43,7 @@ async fn event_source_gets_transient_errors_as_events() {
     let mut cluster = Cluster::start(2).await;
     let (http, accept) = (cluster.node(1).http, ["Accept: text/event-stream"]);
     cluster
-        .expect_line(0, "keyspace create both --replication 2")
+        .expect(0, "keyspace create both --replication 2")
         .await;
     expect(400, http, "GET /v1/watch?colour=red", &accept).await;
     expect(204, http, "PUT /v1/kv/k?keyspace=both", &[]).await;

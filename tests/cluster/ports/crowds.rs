@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use quorate_proto::v1::WatchRequest;
 use quorate_proto::v1::watch_client::WatchClient;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::Code;
@@ -12,8 +12,8 @@ use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::{expect, fetch, send};
 use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
+use crate::http::{expect, fetch, send, wait_for_response};
 
 const SOFT_LIMIT: usize = 64;
 const HARD_LIMIT: usize = 256;
@@ -29,18 +29,6 @@ async fn small_cluster(nodes: u64) -> Cluster {
         .start_with_file_limits(SOFT_LIMIT, HARD_LIMIT);
     cluster.ready().await;
     cluster
-}
-
-async fn read_until(stream: &mut TcpStream, text: &str) {
-    let mut bytes = Vec::new();
-    while !String::from_utf8_lossy(&bytes).contains(text) {
-        let read = timeout(READY_TIMEOUT, stream.read_buf(&mut bytes)).await;
-        assert!(
-            matches!(read, Ok(Ok(1..))),
-            "{read:?} after {}",
-            bytes.escape_ascii()
-        );
-    }
 }
 
 /// Opens connections that never complete a request.
@@ -61,8 +49,8 @@ async fn full_http_port_keeps_its_watches_and_serves_probes() {
     let http = cluster.node(1).http;
     let mut watches = Vec::new();
     for _ in 0..CLIENTS {
-        let mut watch = send(http, "GET /v1/watch?key=k", &[]).await;
-        read_until(&mut watch, "event: progress").await;
+        let mut watch = send(http, "GET /v1/watch?key=k", &[], "").await;
+        watch.read_until("event: progress").await;
         watches.push(watch);
     }
     let _http = silent_clients(http, CLIENTS).await;
@@ -85,11 +73,14 @@ async fn full_http_port_keeps_its_watches_and_serves_probes() {
     }
     client.put("k", "changed").await.unwrap();
     for watch in &mut watches {
-        read_until(watch, "changed").await;
+        watch.read_until("changed").await;
     }
     watches.pop();
     wait_until("a free slot", READY_TIMEOUT, async || {
-        fetch(http, "GET /v1/kv/k", &[]).await.ends_with("changed")
+        fetch(http, "GET /v1/kv/k", &[])
+            .await
+            .body
+            .ends_with(b"changed")
     })
     .await;
 }
@@ -122,7 +113,7 @@ async fn stalled_watchers_are_closed_when_they_hold_too_much() {
         client.put("large", vec![7; 1 << 20]).await.unwrap();
     }
     wait_until("fewer watches", READY_TIMEOUT, async || {
-        let metrics = fetch(http, "GET /metrics", &[]).await;
+        let metrics = fetch(http, "GET /metrics", &[]).await.text();
         let open = metrics
             .lines()
             .find_map(|it| it.strip_prefix("quorate_watches "));
@@ -157,17 +148,12 @@ async fn full_grpc_port_admits_peers_and_probes() {
     let mut health = HealthClient::new(endpoint.connect_lazy());
     health.check(HealthCheckRequest::default()).await.unwrap();
     // The client library moves to another node.
-    cluster.expect_line(0, "put k v").await;
+    cluster.expect(0, "put k v").await;
 
     // Afterwards, a majority needs the new connections of node 2.
     cluster.node(2).terminate().await;
     cluster.node(2).start();
     cluster.node(3).kill();
     let http = cluster.node(1).http;
-    wait_until("a write", READY_TIMEOUT, async || {
-        fetch(http, "PUT /v1/kv/k", &[])
-            .await
-            .starts_with("HTTP/1.1 204")
-    })
-    .await;
+    wait_for_response(http, "PUT /v1/kv/k", "HTTP/1.1 204").await;
 }

@@ -4,46 +4,8 @@ mod browsers;
 mod crowds;
 mod http2;
 
-use std::net::SocketAddr;
-
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::time::timeout;
-
-use crate::harness::{Cluster, READY_TIMEOUT, free_address, wait_until};
-
-/// Opens a connection and sends a request without a body, given as `METHOD PATH`.
-async fn send(address: SocketAddr, line: &str, headers: &[&str]) -> TcpStream {
-    let mut lines = headers.to_vec();
-    if !lines.iter().any(|header| header.starts_with("Host:")) {
-        lines.push("Host: localhost");
-    }
-    let request = format!("{line} HTTP/1.1\r\n{}\r\n\r\n", lines.join("\r\n"));
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    stream.write_all(request.as_bytes()).await.unwrap();
-    stream
-}
-
-/// Returns the whole response to a request, with its status line and headers.
-pub async fn fetch(address: SocketAddr, line: &str, headers: &[&str]) -> String {
-    let mut stream = send(address, line, &[headers, &["Connection: close"]].concat()).await;
-    let mut response = String::new();
-    timeout(READY_TIMEOUT, stream.read_to_string(&mut response))
-        .await
-        .expect(line)
-        .expect(line);
-    response
-}
-
-/// Like `fetch`, and asserts the status.
-pub async fn expect(status: u16, address: SocketAddr, line: &str, headers: &[&str]) -> String {
-    let response = fetch(address, line, headers).await;
-    assert!(
-        response.starts_with(&format!("HTTP/1.1 {status}")),
-        "{line}: {response}"
-    );
-    response
-}
+use crate::harness::{Cluster, free_address};
+use crate::http::{expect, wait_for_response};
 
 #[tokio::test]
 async fn metrics_port_serves_no_data() {
@@ -80,12 +42,7 @@ async fn caught_up_follows_other_nodes_except_for_load_balancers() {
     const PROBE: &str = "GET /readyz?caught-up";
     let mut cluster = Cluster::start(3).await;
     let http = cluster.node(1).http;
-    let await_response = async |text: &str| {
-        wait_until(text, READY_TIMEOUT, async || {
-            fetch(http, PROBE, &[]).await.contains(text)
-        })
-        .await;
-    };
+    let await_response = async |text: &str| wait_for_response(http, PROBE, text).await;
     await_response("200 OK").await;
     cluster.node(3).kill();
     await_response("no majority if another node stopped").await;

@@ -33,12 +33,6 @@ async fn start_proxy(node: SocketAddr, partitioned: watch::Receiver<bool>) -> So
     address
 }
 
-async fn kill_leader(cluster: &mut Cluster) -> u64 {
-    let leader = cluster.leader().await;
-    cluster.node(leader).kill();
-    leader
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn fifty_instances_survive_a_bad_version_killed_leaders_and_a_partition() {
@@ -53,9 +47,9 @@ async fn fifty_instances_survive_a_bad_version_killed_leaders_and_a_partition() 
                 .to_string(),
         );
     }
-    let mut command = cluster.command();
-    command.env("QUORATE_ENDPOINTS", proxies.join(","));
-    fleet.add(command).await;
+    fleet
+        .add(&cluster.cli().env("QUORATE_ENDPOINTS", proxies.join(",")))
+        .await;
     fleet.wait_for_step(1, 50).await;
 
     // The program crashes while the cluster has no leader.
@@ -67,7 +61,7 @@ async fn fifty_instances_survive_a_bad_version_killed_leaders_and_a_partition() 
     )
     .await;
     wait_for_state(&fleet.config, Baking).await;
-    let killed = kill_leader(&mut cluster).await;
+    let killed = cluster.kill_leader().await;
     fleet.crash_bad_version();
     let summary = wait_for_state(&fleet.config, RolledBack).await;
     assert!(
@@ -90,7 +84,7 @@ async fn fifty_instances_survive_a_bad_version_killed_leaders_and_a_partition() 
     )
     .await;
     wait_for_state(&fleet.config, Baking).await;
-    kill_leader(&mut cluster).await;
+    cluster.kill_leader().await;
     wait_for_state(&fleet.config, Completed).await;
     fleet.wait_for_step(2, 49).await;
     fleet.wait_for_starts("old good", 49).await;
@@ -112,15 +106,14 @@ async fn rollout_survives_a_split_and_a_restart_and_notices_a_killed_instance() 
     for key in [".quorate/config/prefix/app/s", "app/"] {
         cluster.expect(0, &["range", "split", key]).await;
     }
-    cluster.node(1).kill();
-    cluster.node(1).start();
+    cluster.node(1).restart();
     wait_for_state(&fleet.config, Baking).await;
     fleet.instances[0].kill().await.unwrap();
     let summary = wait_for_state(&fleet.config, RolledBack).await;
     assert!(summary.contains("disappeared"), "{summary}");
 
     // The record, the staged keys and the values are now in three ranges.
-    fleet.add(cluster.command()).await;
+    fleet.add(&cluster.cli()).await;
     fleet.wait_for_step(1, 1).await;
     apply(&cluster, 0, "version: good", "--stages 1 --bake 100ms").await;
     fleet.wait_for_starts("old good", 1).await;
@@ -154,8 +147,7 @@ async fn a_new_driver_continues_the_stage_timeout() {
         .put(format!("{dir}/rollout"), record.to_string())
         .await
         .unwrap();
-    cluster.node(1).kill();
-    cluster.node(1).start();
+    cluster.node(1).restart();
     let summary = wait_for_state(&config, RolledBack).await;
     assert!(summary.contains("hung did not respond"), "{summary}");
 }

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{Fleet, TIMEOUT, apply, wait_for_state, wait_for_status};
 use crate::harness::{Cluster, wait_until};
-use crate::permissions::DevCluster;
+use crate::permissions::start_secure;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_version_is_rolled_back_and_good_version_is_applied() {
@@ -59,10 +59,7 @@ async fn bad_version_is_rolled_back_and_good_version_is_applied() {
     ];
     let drift = drift.map(|(key, change)| json!({"key": key, "change": change}));
     assert_eq!(
-        cluster
-            .expect_line(0, "config status app -o json")
-            .await
-            .json()["drift"],
+        cluster.expect(0, "config status app -o json").await.json()["drift"],
         json!(drift)
     );
 }
@@ -85,14 +82,11 @@ async fn staged_values_are_validated_hidden_and_withdrawn() {
 
     apply(&cluster, 0, "version: new", "--stages 1 --bake 1h --detach").await;
     fleet.wait_for_starts("old new", 1).await;
-    assert_eq!(
-        cluster.expect_line(0, "get app/version").await.text(),
-        "old"
-    );
+    assert_eq!(cluster.expect(0, "get app/version").await.text(), "old");
     apply(&cluster, 4, "version: other", "--yes").await;
-    cluster.expect_line(4, "config rollback app").await;
-    cluster.expect_line(0, "config abort app").await;
-    cluster.expect_line(3, "config abort app").await;
+    cluster.expect(4, "config rollback app").await;
+    cluster.expect(0, "config abort app").await;
+    cluster.expect(3, "config abort app").await;
     fleet.wait_for_starts("old new old", 1).await;
 
     // A client that knows nothing of rollouts applies a step.
@@ -161,9 +155,9 @@ async fn writes_during_a_rollout_prevent_its_commit() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn rollout_commits_with_the_permissions_of_its_author() {
-    let dir = tempfile::tempdir().unwrap();
-    let dev = DevCluster::start(dir.path(), &["--secure"]).await;
-    let admin = async |line: &str| dev.expect_success(None, line).await.text();
+    let mut dev = start_secure().await;
+    let dir = dev.dir.clone();
+    let admin = async |line: &str| dev.expect(0, line).await.text();
     for line in [
         "role add app",
         "role grant app --prefix app/ read",
@@ -181,10 +175,12 @@ async fn rollout_commits_with_the_permissions_of_its_author() {
     );
     let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
     write("t.j2", "{{ get('app/version', 'none') }}");
-    let mut render = dev.command(Some(&web), "render t.j2 out --prefix app/ --on-change");
+    let mut render = dev
+        .with_token(&web)
+        .command("render t.j2 out --prefix app/ --on-change");
     render
         .arg("while grep -q slow out && [ ! -e continue ]; do sleep 0.1; done; ! grep -q bad out");
-    let _render = render.current_dir(dir.path()).spawn().unwrap();
+    let _render = render.spawn().unwrap();
     let wait_for = async |text: &str| {
         wait_until(text, TIMEOUT, async || {
             admin("config status app").await.contains(text)
@@ -202,7 +198,7 @@ async fn rollout_commits_with_the_permissions_of_its_author() {
         ("slow", "updating"),
     ] {
         write("a.yaml", &format!("version: {version}"));
-        dev.expect_success(Some(&bob), &apply).await;
+        dev.with_token(&bob).expect(0, &apply).await;
         wait_for(expected).await;
     }
     assert!(admin("config history app").await.contains("bob"));
@@ -235,9 +231,7 @@ async fn staged_secrets_reach_instances_but_no_file_of_a_node() {
     std::fs::write(&keys, format!("{}=\n", "A".repeat(43))).unwrap();
     let cluster =
         Cluster::start_with(1, &[format!("--secret-keys={}", keys.path().display())]).await;
-    cluster
-        .expect_line(0, "config secret mark app/version")
-        .await;
+    cluster.expect(0, "config secret mark app/version").await;
     let fleet = Fleet::start(&cluster, 1).await;
     let applied = apply(
         &cluster,

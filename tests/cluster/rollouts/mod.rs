@@ -10,9 +10,11 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use quorate_client::config::{Config, ConfigStatus, RolloutState};
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 
-use crate::harness::{Cluster, CommandOutput, wait_until};
+use crate::cli::{Cli, CommandOutput};
+use crate::files::write;
+use crate::harness::{Cluster, retry, wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Logs each start to the file `$0`. Version `bad` crashes once the file `crash` exists.
@@ -38,25 +40,18 @@ impl Fleet {
             instances: Vec::new(),
         };
         for _ in 0..count {
-            fleet.add(cluster.command()).await;
+            fleet.add(&cluster.cli()).await;
         }
         fleet.wait_for_step(1, count).await;
         fleet
     }
 
-    async fn add(&mut self, mut command: Command) {
+    async fn add(&mut self, cli: &Cli) {
         let log = self.log(self.instances.len());
-        command
-            .args("exec --prefix app --restart -- sh -c".split(' '))
-            .arg(PROGRAM)
-            .arg(&log);
-        self.instances.push(
-            command
-                .current_dir(&self.dir)
-                .stdin(Stdio::null())
-                .spawn()
-                .unwrap(),
-        );
+        let mut command = cli.command("exec --prefix app --restart -- sh -c");
+        command.arg(PROGRAM).arg(&log).current_dir(&self.dir);
+        self.instances
+            .push(command.stdin(Stdio::null()).spawn().unwrap());
         wait_until("the program to start", TIMEOUT, async || log.exists()).await;
     }
 
@@ -100,27 +95,19 @@ async fn wait_for_status(config: &Config, is_expected: impl Fn(&ConfigStatus) ->
 
 /// Waits until the rollout is in `state`, and returns its summary.
 async fn wait_for_state(config: &Config, state: RolloutState) -> String {
-    let mut summary = String::new();
-    wait_until(&format!("state {state:?}"), TIMEOUT, async || {
-        let Ok(Some(rollout)) = config.rollout().await else {
-            return false;
-        };
+    retry(&format!("state {state:?}"), TIMEOUT, async || {
+        let rollout = config.rollout().await.ok().flatten().ok_or("no rollout")?;
         assert!(rollout.is_running() || rollout.state == state, "{rollout}");
-        summary = rollout.to_string();
-        rollout.state == state
+        (rollout.state == state)
+            .then(|| rollout.to_string())
+            .ok_or("another state")
     })
-    .await;
-    summary
+    .await
 }
 
 /// Applies a YAML document to `app/`, and checks the exit code.
 async fn apply(cluster: &Cluster, code: i32, document: &str, options: &str) -> CommandOutput {
-    let path = cluster.dir().join("app.yaml");
-    std::fs::write(&path, document).unwrap();
-    cluster
-        .expect_line(
-            code,
-            &format!("config apply app {} {options}", path.display()),
-        )
-        .await
+    let path = write(cluster.dir(), "app.yaml", document);
+    let line = format!("config apply app {path} {options}");
+    cluster.expect(code, &line).await
 }

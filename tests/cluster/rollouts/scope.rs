@@ -50,10 +50,10 @@ impl Followers {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn instances_of_nested_and_enclosing_prefixes_are_staged() {
     let cluster = Cluster::start(1).await;
-    cluster.expect_line(0, "upgrade finish").await;
+    cluster.expect(0, "upgrade finish").await;
     apply(&cluster, 0, "{web: {v: old}, db: {v: old}}", "--yes").await;
     cluster
-        .expect_line(0, "range split .quorate/config/prefix/app/")
+        .expect(0, "range split .quorate/config/prefix/app/")
         .await;
     let (nested, enclosing) = (
         Followers::start(&cluster, "app/web", 3).await,
@@ -79,7 +79,7 @@ async fn instances_of_nested_and_enclosing_prefixes_are_staged() {
             .await
             .contains("5 instance(s)")
     );
-    cluster.expect_line(0, "config abort app/web").await;
+    cluster.expect(0, "config abort app/web").await;
     assert!(
         wait_for_state(&config, RolledBack)
             .await
@@ -120,19 +120,15 @@ async fn a_rollout_that_cannot_commit_stops_at_once_and_is_listed() {
         )
         .await;
         wait_for_state(&followers.config, Baking).await;
-        cluster.expect_line(0, line).await;
+        cluster.expect(0, line).await;
         let summary = wait_for_state(&followers.config, RolledBack).await;
         assert!(
             summary.contains("stage 1") && summary.contains(words),
             "{summary}"
         );
     }
-    cluster
-        .expect_line(0, "keyspace alter default --quota 0")
-        .await;
-    cluster
-        .expect_line(0, "config quota set app --max-keys 1")
-        .await;
+    cluster.expect(0, "keyspace alter default --quota 0").await;
+    cluster.expect(0, "config quota set app --max-keys 1").await;
     let refused = apply(&cluster, 4, "added: 1", "--stages 1 --bake 1h")
         .await
         .text();
@@ -140,12 +136,9 @@ async fn a_rollout_that_cannot_commit_stops_at_once_and_is_listed() {
         refused.contains("stage 0") && refused.contains("QUOTA_EXCEEDED"),
         "{refused}"
     );
-    let history = cluster.expect_line(0, "config history app").await.text();
+    let history = cluster.expect(0, "config history app").await.text();
     assert_eq!(history.matches("rolled back").count(), 4, "{history}");
-    let history = cluster
-        .expect_line(0, "config history app -o json")
-        .await
-        .json();
+    let history = cluster.expect(0, "config history app -o json").await.json();
     assert_eq!(history["failed_rollouts"][2]["author"], "ann", "{history}");
 }
 
@@ -159,7 +152,7 @@ async fn a_rollout_outlasts_a_mark_and_a_rotation() {
     std::fs::write(&keys, &old).unwrap();
     let cluster =
         Cluster::start_with(1, &[format!("--secret-keys={}", keys.path().display())]).await;
-    cluster.expect_line(0, "upgrade finish").await;
+    cluster.expect(0, "upgrade finish").await;
     apply(&cluster, 0, "{v: old, same: 1, removed: 1}", "--yes").await;
     let (client, config) = (cluster.client(), cluster.client().config("app").unwrap());
     let mut live = client
@@ -179,11 +172,11 @@ async fn a_rollout_outlasts_a_mark_and_a_rotation() {
     wait_for_state(&config, Updating).await;
     while !matches!(live.next().await, LiveEvent::Changed(_)) {}
 
-    cluster.expect_line(0, "config secret mark app/").await;
+    cluster.expect(0, "config secret mark app/").await;
     std::fs::write(&keys, [new, old].join("\n")).unwrap();
-    cluster.expect_line(0, "config secret rotate").await;
+    cluster.expect(0, "config secret rotate").await;
     let staged = live.current();
     live.report(&staged, Ok(()));
     wait_for_state(&config, Completed).await;
-    assert_eq!(cluster.expect_line(0, "get app/v").await.text(), "new");
+    assert_eq!(cluster.expect(0, "get app/v").await.text(), "new");
 }

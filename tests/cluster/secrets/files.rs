@@ -4,19 +4,21 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 use super::{SECRET, files_with, start};
-use crate::harness::{Cluster, CommandOutput, READY_TIMEOUT, run_to_completion, wait_until};
+use crate::cli::{Cli, CommandOutput};
+use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 
 /// Runs commands in a directory that [`files_with`] skips.
-pub(super) struct Shell<'a> {
-    cluster: &'a Cluster,
+pub(super) struct Shell {
+    cli: Cli,
     dir: PathBuf,
 }
 
-impl<'a> Shell<'a> {
-    pub(super) fn new(cluster: &'a Cluster) -> Self {
+impl Shell {
+    pub(super) fn new(cluster: &Cluster) -> Self {
         let dir = cluster.dir().join("reader");
         std::fs::create_dir(&dir).unwrap();
-        Shell { cluster, dir }
+        let cli = cluster.cli().in_dir(&dir);
+        Shell { cli, dir }
     }
 
     pub(super) fn write(&self, name: &str, text: &str) {
@@ -24,17 +26,7 @@ impl<'a> Shell<'a> {
     }
 
     pub(super) async fn run(&self, code: i32, line: &str) -> CommandOutput {
-        let mut command = self.cluster.command();
-        command.args(line.split(' ')).current_dir(&self.dir);
-        let output = run_to_completion(command, b"").await;
-        assert_eq!(
-            output.code,
-            code,
-            "{line}: {}{}",
-            output.text(),
-            output.stderr
-        );
-        output
+        self.cli.expect(code, line).await
     }
 
     /// Expects a message, and no secret in the output.

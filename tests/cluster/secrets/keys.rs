@@ -1,14 +1,14 @@
 //! Wrong, rotated and lost encryption keys.
 
-use quorate_client::{Client, ClientOptions, ReadOptions, WriteOptions};
+use quorate_client::{Client, ClientOptions, WriteOptions};
 use serde_json::json;
 
 use super::{NEW_KEY, OLD_KEY, SECRET, expect_error, files::Shell, set_keys, start};
-use crate::harness::{Cluster, READY_TIMEOUT, free_address, wait_until};
+use crate::harness::{Cluster, READY_TIMEOUT, free_address, read_at, wait_until, write_at};
 
 async fn wait_for_alarms(cluster: &Cluster, count: usize) {
     wait_until(&format!("{count} alarm(s)"), READY_TIMEOUT, async || {
-        let status = cluster.expect_line(0, "status").await.text();
+        let status = cluster.expect(0, "status").await.text();
         status.matches("is missing").count() == count
     })
     .await;
@@ -17,7 +17,7 @@ async fn wait_for_alarms(cluster: &Cluster, count: usize) {
 #[tokio::test]
 async fn a_node_with_another_key_accepts_no_secret_and_delays_a_rotation() {
     let (mut cluster, keys) = start(1).await;
-    cluster.expect_line(0, "config secret mark s/").await;
+    cluster.expect(0, "config secret mark s/").await;
     cluster.client().put("s/a", SECRET).await.unwrap();
     let (other, address) = (cluster.dir().join("other.keys"), free_address());
     std::fs::write(&other, NEW_KEY).unwrap();
@@ -58,7 +58,7 @@ async fn a_node_with_another_key_accepts_no_secret_and_delays_a_rotation() {
         std::fs::write(file, [NEW_KEY, OLD_KEY].join("\n")).unwrap();
     }
     let rotated = cluster
-        .expect_line(0, "config secret rotate -o json")
+        .expect(0, "config secret rotate -o json")
         .await
         .json();
     assert_eq!(rotated["rewritten"], 1, "{rotated}");
@@ -178,9 +178,8 @@ async fn siblings_keep_their_order_and_expiry_through_a_mark_and_a_rotation() {
     let (mut cluster, keys) = start(1).await;
     let client = cluster.client();
     let beside = WriteOptions {
-        ladder: Some("eventual:all".parse().unwrap()),
         context: Some(bytes::Bytes::new()),
-        ..WriteOptions::default()
+        ..write_at("eventual:all")
     };
     client.put("s/a", "first").await.unwrap();
     for (value, ttl) in [
@@ -200,11 +199,7 @@ async fn siblings_keep_their_order_and_expiry_through_a_mark_and_a_rotation() {
             .unwrap();
     }
     let read = async |level: &str| {
-        let options = ReadOptions {
-            ladder: Some(level.parse().unwrap()),
-            ..ReadOptions::default()
-        };
-        let got = client.get_with("s/a", options).await.unwrap();
+        let got = client.get_with("s/a", read_at(level)).await.unwrap();
         let values = got.entry.into_iter().chain(got.siblings);
         (
             Vec::from_iter(values.map(|it| (it.value, it.expires_at))),
@@ -213,12 +208,11 @@ async fn siblings_keep_their_order_and_expiry_through_a_mark_and_a_rotation() {
     };
     let (before, _) = read("eventual:all").await;
     assert_eq!(before.len(), 3);
-    cluster.expect_line(0, "config secret mark s/").await;
+    cluster.expect(0, "config secret mark s/").await;
     std::fs::write(&keys, [NEW_KEY, OLD_KEY].join("\n")).unwrap();
-    cluster.expect_line(0, "config secret rotate").await;
+    cluster.expect(0, "config secret rotate").await;
     std::fs::write(&keys, NEW_KEY).unwrap();
-    cluster.node(1).kill();
-    cluster.node(1).start();
+    cluster.node(1).restart();
     cluster.ready().await;
     assert_eq!(read("linearizable").await.0, before);
     let (after, context) = read("eventual:all").await;

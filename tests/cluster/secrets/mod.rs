@@ -72,11 +72,7 @@ fn files_with(dir: &Path, text: &str) -> String {
 }
 
 async fn expect_error(cluster: &Cluster, line: &str, words: &str) {
-    let output = cluster.run(&Vec::from_iter(line.split(' '))).await;
-    assert!(
-        output.code != 0 && output.stderr.contains(words),
-        "{line}: {output:?}"
-    );
+    let output = cluster.cli().expect_failure(line, words).await;
     assert!(!output.stderr.contains(SECRET), "{output:?}");
 }
 
@@ -85,12 +81,11 @@ async fn roll_out(cluster: &Cluster) {
     let (dir, password) = (cluster.dir().join("reader"), format!("{SECRET}-3"));
     std::fs::write(dir.join("next.yaml"), format!("db/password: {password}")).unwrap();
     std::fs::write(dir.join("template"), "{{ get('app/db/password') }}").unwrap();
-    let mut render = cluster.command();
-    render.args("render template out --prefix app/ --on-change true".split(' '));
+    let mut render = cluster.command("render template out --prefix app/ --on-change true");
     let _instance = render.current_dir(&dir).spawn().unwrap();
     wait_until("the instance reports", READY_TIMEOUT, async || {
         !cluster
-            .expect_line(0, "config status app")
+            .expect(0, "config status app")
             .await
             .text()
             .contains("no instances")
@@ -100,7 +95,7 @@ async fn roll_out(cluster: &Cluster) {
         "config apply app {}/next.yaml --stages 100% --bake 1s",
         dir.display()
     );
-    assert!(!cluster.expect_line(0, &apply).await.text().contains(SECRET));
+    assert!(!cluster.expect(0, &apply).await.text().contains(SECRET));
     assert_eq!(std::fs::read_to_string(dir.join("out")).unwrap(), password);
 }
 
@@ -115,7 +110,7 @@ async fn a_secret_is_in_no_data_directory_backup_or_log() {
     )
     .await;
     let (client, dir) = (cluster.client(), cluster.dir().display().to_string());
-    cluster.expect_line(0, "config secret mark vault/").await;
+    cluster.expect(0, "config secret mark vault/").await;
     let schema = br#"{"maxLength": 20}"#;
     assert_eq!(
         cluster
@@ -124,7 +119,7 @@ async fn a_secret_is_in_no_data_directory_backup_or_log() {
             .code,
         0
     );
-    cluster.expect_line(0, "range split vault/m").await;
+    cluster.expect(0, "range split vault/m").await;
 
     let options = WatchOptions {
         previous: true,
@@ -203,12 +198,12 @@ async fn a_secret_is_in_no_data_directory_backup_or_log() {
         "history app/db/password",
     ] {
         assert!(
-            !cluster.expect_line(0, line).await.text().contains(SECRET),
+            !cluster.expect(0, line).await.text().contains(SECRET),
             "{line}"
         );
         assert!(
             cluster
-                .expect_line(0, &format!("{line} --reveal"))
+                .expect(0, &format!("{line} --reveal"))
                 .await
                 .text()
                 .contains(SECRET),
@@ -230,28 +225,26 @@ async fn a_secret_is_in_no_data_directory_backup_or_log() {
         }
     }
     roll_out(&cluster).await;
-    cluster
-        .expect_line(0, "config rollback app 1 --secrets")
-        .await;
+    cluster.expect(0, "config rollback app 1 --secrets").await;
 
     cluster
-        .expect_line(0, &format!("backup create {dir}/backup"))
+        .expect(0, &format!("backup create {dir}/backup"))
         .await;
     cluster
-        .expect_line(
+        .expect(
             0,
             &format!("backup restore {dir}/backup --keyspace default=restored"),
         )
         .await;
     assert_eq!(
         cluster
-            .expect_line(0, "get app/db/password --keyspace restored")
+            .expect(0, "get app/db/password --keyspace restored")
             .await
             .text(),
         SECRET
     );
     cluster
-        .expect_line(0, &format!("put vault/new {SECRET} --keyspace restored"))
+        .expect(0, &format!("put vault/new {SECRET} --keyspace restored"))
         .await;
     cluster.node(1).terminate().await;
     let control = files_with(cluster.dir(), "db.example");
@@ -276,22 +269,20 @@ async fn rotation_and_a_missing_key_lose_nothing() {
         .unwrap()
         .id;
     cluster
-        .expect_line(0, &format!("put app/s/leased 1 --lease {lease}"))
+        .expect(0, &format!("put app/s/leased 1 --lease {lease}"))
         .await;
-    cluster
-        .expect_line(0, "put app/s/expiring 2 --ttl 1h")
-        .await;
+    cluster.expect(0, "put app/s/expiring 2 --ttl 1h").await;
     for value in ["before the mark", "collected", SECRET, "latest"] {
         let plan = config
             .plan([("s/a".into(), value.into())].into(), false)
             .await
             .unwrap();
         config.apply(&plan, "ann", "").await.unwrap();
-        cluster.expect_line(0, "config secret mark app/s/").await;
+        cluster.expect(0, "config secret mark app/s/").await;
     }
     assert!(
         !cluster
-            .expect_line(0, "scan .quorate/config/prefix/app/content/")
+            .expect(0, "scan .quorate/config/prefix/app/content/")
             .await
             .text()
             .contains("before the mark")
@@ -299,9 +290,9 @@ async fn rotation_and_a_missing_key_lose_nothing() {
 
     set_keys(&cluster, &keys, &[NEW_KEY]).await;
     expect_error(&cluster, "get app/s/leased", "--secret-keys").await;
-    cluster.expect_line(0, "get ready").await;
+    cluster.expect(0, "get ready").await;
     set_keys(&cluster, &keys, &[NEW_KEY, OLD_KEY]).await;
-    cluster.expect_line(0, "config secret rewrite").await;
+    cluster.expect(0, "config secret rewrite").await;
     set_keys(&cluster, &keys, &[NEW_KEY]).await;
     assert_eq!(
         client.lease(lease, true).await.unwrap().keys,
@@ -317,16 +308,14 @@ async fn rotation_and_a_missing_key_lose_nothing() {
             .expires_at
             .is_some()
     );
-    cluster
-        .expect_line(0, "config rollback app --secrets")
-        .await;
+    cluster.expect(0, "config rollback app --secrets").await;
     assert_eq!(files_with(cluster.dir(), SECRET), "");
 
-    cluster.expect_line(0, "config secret unmark app/s/").await;
+    cluster.expect(0, "config secret unmark app/s/").await;
     set_keys(&cluster, &keys, &[OLD_KEY]).await;
     assert!(
         cluster
-            .expect_line(0, "config show app --step 3")
+            .expect(0, "config show app --step 3")
             .await
             .text()
             .contains(SECRET)
@@ -341,13 +330,13 @@ async fn links_carry_ciphertext_to_a_cluster_without_the_key() {
     expect_error(&target, "config secret mark s/", "--secret-keys").await;
     for mode in ["strong", "mixed"] {
         source
-            .expect_line(0, &format!("keyspace create {mode} --mode {mode}"))
+            .expect(0, &format!("keyspace create {mode} --mode {mode}"))
             .await;
         let client = source.client().keyspace(mode).unwrap();
         client.set_secret("s/", true).await.unwrap();
         client.put("s/copied", SECRET).await.unwrap();
         target
-            .expect_line(
+            .expect(
                 0,
                 &format!(
                     "link create {mode} {} --keyspace {mode}",
@@ -356,7 +345,7 @@ async fn links_carry_ciphertext_to_a_cluster_without_the_key() {
             )
             .await;
         let list = format!("scan s/ --keys-only --keyspace {mode}");
-        let has = async |key: &str| target.expect_line(0, &list).await.text().contains(key);
+        let has = async |key: &str| target.expect(0, &list).await.text().contains(key);
         wait_until("the first copy", READY_TIMEOUT, async || {
             has("s/copied").await
         })
@@ -375,10 +364,8 @@ async fn links_carry_ciphertext_to_a_cluster_without_the_key() {
             .await
             .unwrap_err();
     }
-    wait_until("a consistent copy to promote", READY_TIMEOUT, async || {
-        target.run(&["link", "promote", "strong"]).await.code == 0
-    })
-    .await;
+    // The copy must be consistent first.
+    target.wait_for_success("link promote strong").await;
     expect_error(
         &target,
         &format!("put s/new {SECRET} --keyspace strong"),

@@ -3,8 +3,9 @@
 use quorate_sql::Cell;
 use serde_json::json;
 
-use super::{run, run_query, session};
-use crate::harness::Cluster;
+use super::{run_query, session};
+use crate::cli::expect_success;
+use crate::harness::{Cluster, write_at};
 
 const LOW_MEMORY_FLAG: &str = "--memory-max-bytes=67108864";
 const NUMBERS: &str =
@@ -73,7 +74,7 @@ async fn sort_spills_to_disk_and_query_over_memory_limit_is_aborted() {
         .expect(1, &["sql", LOW_MEMORY_FLAG, &oversized_query])
         .await;
     assert!(aborted.stderr.contains("--memory-max-bytes"), "{aborted:?}");
-    run(&cluster, "put goes on").await;
+    cluster.expect(0, "put goes on").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -104,14 +105,13 @@ async fn queries_handle_counters_siblings_and_keyspaces_without_history() {
         "incr b 10 --keyspace hits",
         "put a 1 --keyspace plain",
     ] {
-        run(&cluster, line).await;
+        cluster.expect(0, line).await;
     }
     let client = cluster.client();
     for value in ["one", "other"] {
         let empty_context = quorate_client::WriteOptions {
-            ladder: Some("eventual:one".parse().unwrap()),
             context: Some(bytes::Bytes::new()),
-            ..Default::default()
+            ..write_at("eventual:one")
         };
         client.put_with("both", value, empty_context).await.unwrap();
     }
@@ -145,7 +145,9 @@ async fn queries_handle_counters_siblings_and_keyspaces_without_history() {
 
     // A session sees fields and keyspaces that were created after it started.
     run_query(&mut session, "RESET level").await.unwrap();
-    run(&cluster, r#"put b {"late":1} --keyspace plain"#).await;
+    cluster
+        .expect(0, r#"put b {"late":1} --keyspace plain"#)
+        .await;
     assert_eq!(
         run_query(&mut session, "SELECT sum(late) FROM plain")
             .await
@@ -153,7 +155,9 @@ async fn queries_handle_counters_siblings_and_keyspaces_without_history() {
             .0,
         [[Cell::Integer(1)]]
     );
-    run(&cluster, "keyspace create newer --replication 1").await;
+    cluster
+        .expect(0, "keyspace create newer --replication 1")
+        .await;
     let empty = "SELECT count(*) FROM newer a, newer b";
     assert_eq!(
         run_query(&mut session, empty).await.unwrap().0,
@@ -174,6 +178,5 @@ async fn duckdb_reads_a_parquet_file_of_several_row_groups() {
     let file = cluster.dir().join("result.parquet");
     std::fs::write(&file, written.stdout).unwrap();
     python.args(["-c", include_str!("parquet.py")]).arg(file);
-    let ran = crate::harness::run_to_completion(python, b"").await;
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
+    expect_success(python).await;
 }

@@ -11,8 +11,6 @@ use quorate_client::{Client, Operation};
 use quorate_sql::{Outcome, QueryReceipt, Row, Session, SqlError, Statement};
 use quorate_types::Revision;
 
-use crate::harness::Cluster;
-
 fn session(client: &Client) -> Session {
     Session::new(client.clone(), |text| {
         text.parse().map(Revision).map_err(|_| text.to_owned())
@@ -33,13 +31,6 @@ async fn run_query(
         all.extend(batch);
     }
     Ok((all, rows.receipt().unwrap_or_default()))
-}
-
-/// Runs a command line, split at spaces.
-async fn run(cluster: &Cluster, line: &str) {
-    cluster
-        .expect(0, &line.split(' ').collect::<Vec<_>>())
-        .await;
 }
 
 async fn fill(

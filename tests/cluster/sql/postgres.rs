@@ -1,24 +1,25 @@
 //! PostgreSQL clients against `quorate sql --listen`: `psql`, drivers, SQLAlchemy, and a comparison with
 //! PostgreSQL itself.
 
-use std::net::{SocketAddr, TcpStream};
-use std::process::Stdio;
+use std::net::SocketAddr;
 
-use tokio::process::{Child, Command};
+use quorate_lab::process::Process;
+use tokio::process::Command;
 
-use super::{fill, run};
-use crate::harness::{
-    Cluster, READY_TIMEOUT, count_from_env, free_address, run_to_completion, wait_until,
-};
+use super::fill;
+use crate::cli::{BINARY, expect_success, run_to_completion};
+use crate::harness::{Cluster, count_from_env, free_address, wait_for_port};
 
 const SCRIPT: &str = include_str!("drivers.py");
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/sql");
 const PASSWORD: &str = "open-sesame";
 
 /// Starts a cluster with 2,500 user records, and a listener for PostgreSQL clients.
-async fn start() -> (Cluster, Child, SocketAddr) {
+async fn start() -> (Cluster, Process, SocketAddr) {
     let cluster = Cluster::start(1).await;
-    run(&cluster, "keyspace create users --replication 1").await;
+    cluster
+        .expect(0, "keyspace create users --replication 1")
+        .await;
     let user = |n| {
         let value = format!(
             r#"{{"name": "n{n}", "age": {}, "score": {n}.5, "admin": {}, "tags": [{n}],
@@ -37,18 +38,12 @@ async fn start() -> (Cluster, Child, SocketAddr) {
     listen(cluster).await
 }
 
-async fn listen(cluster: Cluster) -> (Cluster, Child, SocketAddr) {
+async fn listen(cluster: Cluster) -> (Cluster, Process, SocketAddr) {
     let (address, file) = (free_address(), cluster.dir().join("password"));
     std::fs::write(&file, format!("{PASSWORD}\n")).unwrap();
-    let mut command = cluster.command();
-    command
-        .args(["sql", "--listen", &address.to_string(), "--password-file"])
-        .arg(file);
-    let listener = command.stderr(Stdio::null()).spawn().unwrap();
-    wait_until("the port", READY_TIMEOUT, async || {
-        TcpStream::connect(address).is_ok()
-    })
-    .await;
+    let mut command = cluster.command(&format!("sql --listen {address} --password-file"));
+    let listener = Process::start(command.arg(file), &cluster.dir().join("sql.log")).unwrap();
+    wait_for_port(address).await;
     (cluster, listener, address)
 }
 
@@ -101,8 +96,7 @@ async fn drivers_and_an_orm_reflect_and_read() {
     let mut command = Command::new(crate::tools::python("asyncpg, psycopg, sqlalchemy"));
     let (_cluster, _listener, address) = start().await;
     command.args(["-c", SCRIPT, &address.to_string(), PASSWORD]);
-    let ran = run_to_completion(command, b"").await;
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
+    expect_success(command).await;
 }
 
 /// Runs a program of this directory that takes the listener's address and password.
@@ -114,8 +108,7 @@ async fn run_driver(interpreter: &str, file: &str) {
         &address.to_string(),
         PASSWORD,
     ]);
-    let ran = run_to_completion(command, b"").await;
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
+    expect_success(command).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -143,17 +136,10 @@ async fn node_postgres_binds_parameters() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; needs postgresql"]
 async fn generated_queries_match_postgresql() {
-    let mut command = Command::new(crate::tools::python("psycopg"));
+    let python = crate::tools::python("psycopg");
     let (cluster, _listener, address) = listen(Cluster::start(1).await).await;
-    let quorate = cluster.command();
-    let environment = quorate
-        .as_std()
-        .get_envs()
-        .filter_map(|(name, value)| Some((name, value?)));
-    command
-        .envs(environment)
-        .args(["-B", &format!("{DIRECTORY}/differential.py")])
-        .arg(quorate.as_std().get_program());
+    let mut command = cluster.cli().program(python);
+    command.args(["-B", &format!("{DIRECTORY}/differential.py"), BINARY]);
     command.arg(format!("postgresql://anyuser:{PASSWORD}@{address}/quorate"));
     command.args(
         [

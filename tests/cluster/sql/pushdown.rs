@@ -7,7 +7,7 @@ use quorate_sql::{Cell, Row};
 use quorate_types::rng::SeededRng;
 use rusqlite::Connection;
 
-use super::{fill, run, run_query, session};
+use super::{fill, run_query, session};
 use crate::harness::{Cluster, count_from_env};
 
 /// Key fragments: wildcards, upper and lower case, digits, and invalid UTF-8.
@@ -176,24 +176,26 @@ async fn random_queries_match_plain_sqlite_table() {
         "--mode eventual",
     ];
     for shape in shapes {
-        run(
-            &cluster,
-            &format!("keyspace create t --replication 1 {shape}"),
-        )
-        .await;
+        cluster
+            .expect(0, &format!("keyspace create t --replication 1 {shape}"))
+            .await;
         let table = client.keyspace("t").unwrap();
         for (key, value) in &rows {
             table.put(key.clone(), value.clone()).await.unwrap();
         }
         if shape == shapes[0] {
-            run(&cluster, "range split a5 --keyspace t").await;
+            cluster.expect(0, "range split a5 --keyspace t").await;
         }
         let (mut session, mut multi_row_results) = (session(&client), 0);
         let queries = count_from_env("QUORATE_QUERIES", 100);
         for number in 0..queries {
             if number == queries / 3 {
-                run(&cluster, "index create by-n --keyspace t --on $.n").await;
-                run(&cluster, "index create by-f --keyspace t --on $.f").await;
+                cluster
+                    .expect(0, "index create by-n --keyspace t --on $.n")
+                    .await;
+                cluster
+                    .expect(0, "index create by-f --keyspace t --on $.f")
+                    .await;
                 session = super::session(&client);
             }
             let query = query(&mut rng);
@@ -206,7 +208,7 @@ async fn random_queries_match_plain_sqlite_table() {
             multi_row_results > queries / 8,
             "only {multi_row_results} queries found rows"
         );
-        run(&cluster, "keyspace drop t --yes").await;
+        cluster.expect(0, "keyspace drop t --yes").await;
     }
 }
 
@@ -219,7 +221,7 @@ async fn a_query_reads_no_more_than_it_needs() {
         (0..3000).map(|n| (format!("k/{n:04}"), format!(r#"{{"n": {n}, "m": {}}}"#, -n))),
     )
     .await;
-    run(&cluster, "index create by-m --on $.m").await;
+    cluster.expect(0, "index create by-m --on $.m").await;
     let mut session = session(&client);
     for (query, expected, rows_max, requests_max) in [
         ("SELECT n FROM default WHERE m = -7", 7, 1, 1),

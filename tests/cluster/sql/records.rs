@@ -2,7 +2,7 @@
 
 use quorate_sql::{Cell, Session};
 
-use super::{fill, run, run_query, session};
+use super::{fill, run_query, session};
 use crate::harness::Cluster;
 
 /// Checks the cells of each query, separated by spaces, or a part of its error after `!`.
@@ -26,7 +26,7 @@ async fn check_with_index(
     cases: &[(&str, &str)],
 ) {
     let cluster = Cluster::start(1).await;
-    run(&cluster, "keyspace create t --replication 1").await;
+    cluster.expect(0, "keyspace create t --replication 1").await;
     fill(
         &cluster.client().keyspace("t").unwrap(),
         rows.iter().copied(),
@@ -34,11 +34,9 @@ async fn check_with_index(
     .await;
     let mut session = session(&cluster.client());
     check(&mut session, cases).await;
-    run(
-        &cluster,
-        &format!("index create i --on $.{field} --keyspace t"),
-    )
-    .await;
+    cluster
+        .expect(0, &format!("index create i --on $.{field} --keyspace t"))
+        .await;
     check(&mut session, cases).await;
 }
 
@@ -131,7 +129,9 @@ async fn an_imported_record_is_found_by_its_stored_spelling() {
         ("part", "split_part(LOWER($.mail),'@',1)||'/'", "Ada/"),
         ("half", "lower($.mail)||$.mail", "ada@xAda@x"),
     ] {
-        run(&cluster, &format!("index create {name} --on {on}")).await;
+        cluster
+            .expect(0, &format!("index create {name} --on {on}"))
+            .await;
         let found = cluster
             .expect(
                 0,
@@ -151,14 +151,17 @@ async fn an_imported_record_is_found_by_its_stored_spelling() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rejected_record_does_not_affect_the_rest_of_its_batch() {
     let cluster = Cluster::start(1).await;
-    run(
-        &cluster,
-        "keyspace create t --mode strong --replication 1 --key-max-bytes 8",
-    )
-    .await;
-    run(&cluster, "index create u --on $.n --unique --keyspace t").await;
-    run(&cluster, r#"put 5 {"n":-5} --keyspace t"#).await;
-    run(&cluster, r#"put taken {"n":7} --keyspace t"#).await;
+    cluster
+        .expect(
+            0,
+            "keyspace create t --mode strong --replication 1 --key-max-bytes 8",
+        )
+        .await;
+    cluster
+        .expect(0, "index create u --on $.n --unique --keyspace t")
+        .await;
+    cluster.expect(0, r#"put 5 {"n":-5} --keyspace t"#).await;
+    cluster.expect(0, r#"put taken {"n":7} --keyspace t"#).await;
     let file = cluster.dir().join("rows.csv");
     let rows: String = (0..20).map(|n| format!("{n},{n}\n")).collect();
     for (last, expected) in [("", [19, 0, 1]), ("far-too-long,20\n21,21", [1, 19, 2])] {

@@ -1,19 +1,21 @@
 //! A query reads one snapshot if its receipt says so, and sees all writes acknowledged before it started.
 
 use quorate_client::{Operation, Txn, WriteOptions};
-use quorate_sql::{Cell, SqlError};
+use quorate_sql::Cell;
 use quorate_types::Level;
 
-use super::{fill, run, run_query, session};
-use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
+use super::{fill, run_query, session};
+use crate::harness::{Cluster, READY_TIMEOUT, retry};
 
 const QUERIES: usize = 25;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sums_across_pages_ranges_and_keyspaces_read_one_snapshot() {
     let cluster = Cluster::start(3).await;
-    run(&cluster, "keyspace create bank --mode strong").await;
-    run(&cluster, "range split 200 --keyspace bank").await;
+    cluster
+        .expect(0, "keyspace create bank --mode strong")
+        .await;
+    cluster.expect(0, "range split 200 --keyspace bank").await;
     let client = cluster.client();
     let bank = client.keyspace("bank").unwrap();
     fill(&bank, (100..400).map(|key| (key.to_string(), "0"))).await;
@@ -60,12 +62,10 @@ async fn sums_across_pages_ranges_and_keyspaces_read_one_snapshot() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn join_sees_later_writes_in_another_range_or_keyspace() {
     let cluster = Cluster::start(1).await;
-    run(
-        &cluster,
-        "keyspace create links --mode strong --replication 1",
-    )
-    .await;
-    run(&cluster, "range split m --keyspace links").await;
+    cluster
+        .expect(0, "keyspace create links --mode strong --replication 1")
+        .await;
+    cluster.expect(0, "range split m --keyspace links").await;
     let client = cluster.client();
     let links = client.keyspace("links").unwrap();
     let before = links.put("a", "z").await.unwrap().revision;
@@ -105,13 +105,8 @@ async fn query_without_majority_fails_or_reports_fallback_level() {
         run_query(&mut session, &format!("SET level = '{ladder}'"))
             .await
             .unwrap();
-        let mut result = Err(SqlError::Cancelled);
-        wait_until("the remaining node", READY_TIMEOUT, async || {
-            result = run_query(&mut session, count).await;
-            result.is_ok()
-        })
-        .await;
-        let (rows, receipt) = result.unwrap();
+        let query = async || run_query(&mut session, count).await;
+        let (rows, receipt) = retry("the remaining node", READY_TIMEOUT, query).await;
         assert_eq!(rows, [[Cell::Integer(300)]]);
         let read = &receipt.reads[0];
         assert_eq!((read.level, read.rung), (level.parse::<Level>().ok(), 1));
