@@ -1,20 +1,83 @@
-//! The inputs of `tests/mutants/run` match the source: its cells, patches, paths and messages.
+//! The inputs of `tests/mutants/run` match the source: its cells, patches, paths and messages. Every planted
+//! bug has a test.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::repository::{files, read, relative, report, root};
+use crate::repository::{files, read, relative, report, root, rust_files, words};
+use crate::tokens::{starts_with, tokenize};
 
-/// The names in `quorate::planted::TABLE`, read from the source to avoid building Quorate.
-fn planted() -> BTreeSet<String> {
+/// Planted bugs that no known seed detects.
+const UNTESTED: [&str; 1] = ["ReuseCallNumbers"];
+
+/// The variants of `Bug` in `quorate::planted::TABLE`, by name. Read from the source to avoid building Quorate.
+fn planted() -> BTreeMap<String, String> {
     let source = read("src/planted.rs");
     let (_, table) = source.split_once("pub const TABLE").unwrap();
     let (table, _) = table.split_once("\n];").unwrap();
-    let entries = table.split(" plant(").skip(1);
-    entries
-        .map(|entry| entry.split('"').nth(1).unwrap().to_owned())
-        .collect()
+    let parse = |entry: &str| {
+        let (_, variant) = entry.rsplit_once("Bug::").unwrap();
+        let name = entry.split('"').nth(1).unwrap();
+        (name.to_owned(), words(variant).next().unwrap().to_owned())
+    };
+    table.split(" plant(").skip(1).map(parse).collect()
+}
+
+/// The identifiers in the test code of a file: all of a test file, or else its test module.
+fn test_identifiers<'a>(path: &str, text: &'a str) -> Vec<&'a str> {
+    let tokens = tokenize(text);
+    let is_module = |at: &usize| starts_with(&tokens[*at..], &["mod", "tests", "{"]);
+    let start = if path.split(['/', '.']).any(|part| part == "tests") {
+        0
+    } else {
+        (0..tokens.len()).find(is_module).unwrap_or(tokens.len())
+    };
+    tokens[start..].iter().map(|token| token.text).collect()
+}
+
+#[test]
+fn every_planted_bug_has_a_test() {
+    let runner = read("tests/mutants/run");
+    let not_in_lab = runner
+        .lines()
+        .find(|line| line.starts_with("NOT_IN_LAB = "))
+        .unwrap();
+    // The next test checks that these have cells.
+    let in_lab = planted()
+        .into_iter()
+        .filter(|(name, _)| !not_in_lab.contains(&format!("{name:?}")));
+    let mut tested: BTreeSet<String> = in_lab.map(|(_, variant)| variant).collect();
+    // The models in `types/tests` have bugs of their own, some with the same names.
+    for (path, text) in rust_files().filter(|(path, _)| !path.starts_with("types/tests/")) {
+        tested.extend(
+            test_identifiers(&path, &text)
+                .into_iter()
+                .map(str::to_owned),
+        );
+    }
+
+    let source = read("types/src/planted.rs");
+    let (_, body) = source.split_once("pub enum Bug {").unwrap();
+    let tokens = tokenize(body.split_once("\n}").unwrap().0);
+    let variants = tokens
+        .iter()
+        .map(|token| token.text)
+        .filter(|text| *text != ",");
+    let untested = BTreeSet::from_iter(variants.filter(|variant| !tested.contains(*variant)));
+    assert_eq!(
+        untested,
+        BTreeSet::from(UNTESTED),
+        "plant each bug in a test, give it cells in tests/mutants/cells.txt, or delete it"
+    );
+}
+
+#[test]
+fn only_test_code_counts_as_a_test() {
+    let text = "A\n// B\nmod tests { C \"D\" }";
+    let found = |path| ["A", "B", "C", "D"].map(|it| test_identifiers(path, text).contains(&it));
+    assert_eq!(found("raft/src/log.rs"), [false, false, true, false]);
+    assert_eq!(found("raft/tests/log.rs"), [true, false, true, false]);
 }
 
 #[test]
@@ -25,7 +88,7 @@ fn every_planted_bug_has_cells() {
         .filter_map(|line| line.split_whitespace().next())
         .map(str::to_owned)
         .collect();
-    assert_eq!(named, planted());
+    assert_eq!(named, planted().into_keys().collect());
 }
 
 #[test]
