@@ -27,7 +27,7 @@ async fn leader_with_clock_an_hour_ahead_raises_alarm_and_expires_no_key() {
     std::fs::write(&offset, AHEAD_MS).unwrap();
     let expected = format!("the clock of node {leader} is 3600.");
     let alarm = async || {
-        let status = cluster.run(&["status", "--output", "json"]).await.json();
+        let status = cluster.run("status --output json").await.json();
         let nodes = status["nodes"].as_array().unwrap();
         let node = nodes.iter().find(|node| node["id"] == leader).unwrap();
         node["trouble"].as_str().unwrap().to_owned()
@@ -37,7 +37,7 @@ async fn leader_with_clock_an_hour_ahead_raises_alarm_and_expires_no_key() {
     })
     .await;
     tokio::time::sleep(EXPIRY_PASSES).await;
-    let kept = cluster.expect(0, &["get", "lives"]).await;
+    let kept = cluster.expect(0, "get lives").await;
     assert_eq!(kept.text(), "value");
     std::fs::write(&offset, "0").unwrap();
     wait_until("the clock alarm to clear", READY_TIMEOUT, async || {
@@ -72,7 +72,7 @@ async fn check_values_and_expiry(cluster: &Cluster, value: &str) {
     assert_eq!(cluster.expect(0, "get key").await.text(), value);
     cluster.expect(0, "put short value --ttl 100ms").await;
     wait_until("a value to expire", READY_TIMEOUT, async || {
-        cluster.run(&["get", "short"]).await.text().is_empty()
+        cluster.run("get short").await.text().is_empty()
     })
     .await;
     cluster.expect(0, "get long").await;

@@ -19,13 +19,13 @@ async fn basic_commands_work() {
 }
 
 async fn keys(cluster: &Cluster) {
-    let revision = cluster.expect(0, &["put", "greeting", "hello"]).await;
+    let revision = cluster.expect(0, "put greeting hello").await;
     assert!(revision.text().parse::<u64>().unwrap() > 0, "{revision:?}");
-    let got = cluster.expect(0, &["get", "greeting"]).await;
+    let got = cluster.expect(0, "get greeting").await;
     assert_eq!(got.stdout, b"hello\n");
-    let raw = cluster.expect(0, &["get", "greeting", "--raw"]).await;
+    let raw = cluster.expect(0, "get greeting --raw").await;
     assert_eq!(raw.stdout, b"hello");
-    let got = cluster.expect(0, &["get", "greeting", "-o", "json"]).await;
+    let got = cluster.expect(0, "get greeting -o json").await;
     let object = got.json();
     assert_eq!(
         (&object["key"], &object["value"]),
@@ -33,51 +33,33 @@ async fn keys(cluster: &Cluster) {
     );
     assert_eq!(object["revision"].to_string(), revision.text());
     assert_eq!(object["siblings"], json!([]));
-    let missing = cluster.expect(3, &["get", "nothing"]).await;
+    let missing = cluster.expect(3, "get nothing").await;
     assert!(
         missing.stdout.is_empty() && missing.stderr.contains("nothing"),
         "{missing:?}"
     );
-    cluster.expect(0, &["delete", "greeting"]).await;
-    cluster.expect(3, &["get", "greeting"]).await;
-    cluster
-        .expect(3, &["get", "k", "--keyspace", "absent"])
-        .await;
-    cluster
-        .expect(3, &["put", "k", "v", "--keyspace", "absent"])
-        .await;
+    cluster.expect(0, "delete greeting").await;
+    cluster.expect(3, "get greeting").await;
+    cluster.expect(3, "get k --keyspace absent").await;
+    cluster.expect(3, "put k v --keyspace absent").await;
 }
 
 /// Binary values are preserved exactly.
 async fn bytes(cluster: &Cluster) {
     let value: Vec<u8> = (0..=255).cycle().take(70_000).collect();
-    let put = cluster
-        .run_with_stdin(&["put", "binary", "-"], &value)
-        .await;
+    let put = cluster.run_with_stdin("put binary -", &value).await;
     assert_eq!(put.code, 0, "{put:?}");
-    let got = cluster.expect(0, &["get", "binary", "--raw"]).await;
+    let got = cluster.expect(0, "get binary --raw").await;
     assert!(got.stdout == value, "got {} bytes", got.stdout.len());
-    let object = cluster
-        .expect(0, &["get", "binary", "-o", "json"])
-        .await
-        .json();
+    let object = cluster.expect(0, "get binary -o json").await.json();
     assert!(object["value_base64"].is_string() && object["value"].is_null());
     cluster.expect(0, &["put", "empty", ""]).await;
-    assert!(
-        cluster
-            .expect(0, &["get", "empty", "--raw"])
-            .await
-            .stdout
-            .is_empty()
-    );
+    assert!(cluster.expect(0, "get empty --raw").await.stdout.is_empty());
 }
 
 async fn conditions(cluster: &Cluster) {
-    let revision = cluster
-        .expect(0, &["cas", "lock", "a", "--absent"])
-        .await
-        .text();
-    cluster.expect(4, &["cas", "lock", "b", "--absent"]).await;
+    let revision = cluster.expect(0, "cas lock a --absent").await.text();
+    cluster.expect(4, "cas lock b --absent").await;
     cluster
         .expect(0, &["cas", "lock", "b", "--revision", &revision])
         .await;
@@ -87,7 +69,7 @@ async fn conditions(cluster: &Cluster) {
     cluster
         .expect(4, &["delete", "lock", "--revision", &revision])
         .await;
-    assert_eq!(cluster.expect(0, &["get", "lock"]).await.text(), "b");
+    assert_eq!(cluster.expect(0, "get lock").await.text(), "b");
 }
 
 async fn transactions(cluster: &Cluster) {
@@ -102,8 +84,8 @@ async fn transactions(cluster: &Cluster) {
     let done = cluster.expect(0, &["txn", path, "-o", "json"]).await.json();
     assert_eq!(done["succeeded"], true, "{done}");
     assert_eq!(done["results"][1]["value"], "b", "{done}");
-    assert_eq!(cluster.expect(0, &["get", "t1"]).await.text(), "1");
-    cluster.expect(0, &["put", "lock", "other"]).await;
+    assert_eq!(cluster.expect(0, "get t1").await.text(), "1");
+    cluster.expect(0, "put lock other").await;
     let refused = cluster.expect(4, &["txn", path, "-o", "json"]).await.json();
     assert_eq!(refused["succeeded"], false, "{refused}");
     std::fs::write(&file, "{\"then\": [{\"put\": {}}]}").unwrap();
@@ -111,9 +93,9 @@ async fn transactions(cluster: &Cluster) {
 }
 
 async fn versions(cluster: &Cluster) {
-    let first = cluster.expect(0, &["put", "old", "one"]).await.text();
-    let second = cluster.expect(0, &["put", "old", "two"]).await.text();
-    cluster.expect(0, &["delete", "old"]).await;
+    let first = cluster.expect(0, "put old one").await.text();
+    let second = cluster.expect(0, "put old two").await.text();
+    cluster.expect(0, "delete old").await;
     assert_eq!(
         cluster
             .expect(0, &["get", "old", "--at", &first])
@@ -128,16 +110,11 @@ async fn versions(cluster: &Cluster) {
             .text(),
         "two"
     );
-    let versions = cluster
-        .expect(0, &["history", "old", "-o", "json"])
-        .await
-        .lines();
+    let versions = cluster.expect(0, "history old -o json").await.lines();
     let values: Vec<_> = versions.iter().map(|v| v["value"].as_str()).collect();
     assert_eq!(values, [None, Some("two"), Some("one")], "{versions:?}");
     assert_eq!(versions[0]["deleted"], true);
-    cluster
-        .expect(1, &["get", "old", "--at", "9007199254740991"])
-        .await;
+    cluster.expect(1, "get old --at 9007199254740991").await;
 }
 
 async fn scans(cluster: &Cluster) {
@@ -165,22 +142,16 @@ async fn scans(cluster: &Cluster) {
         ["s/a", "s/b"]
     );
     assert_eq!(keys(&["scan", "s/", "--limit", "1"]).await, ["s/a\tv"]);
-    let lines = cluster
-        .expect(0, &["scan", "s/", "-o", "json"])
-        .await
-        .lines();
+    let lines = cluster.expect(0, "scan s/ -o json").await.lines();
     assert_eq!(lines.len(), 3);
     assert_eq!(lines[2]["key"], "s/c");
-    cluster.expect(0, &["delete", "--prefix", "s/"]).await;
+    cluster.expect(0, "delete --prefix s/").await;
     assert!(keys(&["scan", "s/", "--keys-only"]).await.is_empty());
     assert_eq!(keys(&["scan", "t/", "--keys-only"]).await, ["t/a"]);
 }
 
 async fn receipts(cluster: &Cluster) {
-    let put = cluster
-        .expect(0, &["put", "r", "v", "--receipt", "-o", "json"])
-        .await
-        .json();
+    let put = cluster.expect(0, "put r v --receipt -o json").await.json();
     let receipt = &put["receipt"];
     assert_eq!(
         (&receipt["level"], &receipt["role"]),
@@ -206,7 +177,7 @@ async fn receipts(cluster: &Cluster) {
 }
 
 async fn operators(cluster: &Cluster) {
-    let status = cluster.expect(0, &["status", "-o", "json"]).await.json();
+    let status = cluster.expect(0, "status -o json").await.json();
     assert_eq!(status["nodes"].as_array().unwrap().len(), 3, "{status}");
     for node in status["nodes"].as_array().unwrap() {
         let peers = node["peers"].as_array().unwrap();
@@ -217,16 +188,16 @@ async fn operators(cluster: &Cluster) {
         }
         assert!(node["repair_lag_ms"].is_u64(), "{status}");
     }
-    cluster.expect(0, &["status"]).await;
-    cluster.expect(0, &["ring", "-o", "json"]).await;
+    cluster.expect(0, "status").await;
+    cluster.expect(0, "ring -o json").await;
     assert!(
         cluster
-            .expect(0, &["metrics"])
+            .expect(0, "metrics")
             .await
             .text()
             .contains("quorate_")
     );
-    let ranges = cluster.expect(0, &["ranges", "-o", "json"]).await.json();
+    let ranges = cluster.expect(0, "ranges -o json").await.json();
     for range in ranges["ranges"].as_array().unwrap() {
         let replicas = range["replicas"].as_array().unwrap();
         assert_eq!(replicas.len(), 3, "{range}");
@@ -241,17 +212,17 @@ async fn operators(cluster: &Cluster) {
 
 /// Checks `advise` as text and as JSON, and the metrics for autoscalers.
 async fn advice(cluster: &Cluster) {
-    let report = cluster.expect(0, &["advise", "-o", "json"]).await.json();
+    let report = cluster.expect(0, "advise -o json").await.json();
     assert_eq!(
         (&report["nodes"], &report["nodes_wanted"]),
         (&json!(3), &json!(3))
     );
     assert!(report["reasons"][0].is_string(), "{report}");
     assert!(report["notices"].is_array(), "{report}");
-    let text = cluster.expect(0, &["advise"]).await.text();
+    let text = cluster.expect(0, "advise").await.text();
     assert!(text.contains("All ranges are served."), "{text}");
     wait_until("load metrics", READY_TIMEOUT, async || {
-        let metrics = cluster.expect(0, &["metrics"]).await.text();
+        let metrics = cluster.expect(0, "metrics").await.text();
         metrics.contains("quorate_nodes_wanted 3") && metrics.contains("quorate_processor_share ")
     })
     .await;
@@ -300,34 +271,32 @@ async fn invalid_input_is_rejected_with_specific_error() {
         );
         assert!(refused.stdout.is_empty(), "{arguments:?}: {refused:?}");
     }
-    cluster
-        .expect(3, &["put", "k", "-f", "/no/such/file"])
-        .await;
-    cluster.expect(3, &["get", "k"]).await;
+    cluster.expect(3, "put k -f /no/such/file").await;
+    cluster.expect(3, "get k").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn linearizable_requests_fail_without_majority() {
     let mut cluster = Cluster::start(3).await;
-    cluster.expect(0, &["put", "k", "v"]).await;
+    cluster.expect(0, "put k v").await;
     // A follower learns slightly later that the put was committed.
     let first = cluster.node(1).listen.to_string();
     let get_at_node_1 = ["get", "k", "--level", "stale", "--endpoints", &first];
     cluster.wait_for_success(&get_at_node_1).await;
     cluster.node(2).kill();
     cluster.node(3).kill();
-    let read = cluster.run(&["get", "k", "--timeout", "1500ms"]).await;
+    let read = cluster.run("get k --timeout 1500ms").await;
     assert_eq!(read.code, 5, "{read:?}");
-    let stale = cluster.run(&["get", "k", "--level", "stale"]).await;
+    let stale = cluster.run("get k --level stale").await;
     assert_eq!(stale.text(), "v", "{stale:?}");
-    let write = cluster.run(&["put", "k", "w", "--timeout", "1500ms"]).await;
+    let write = cluster.run("put k w --timeout 1500ms").await;
     assert!([5, 6].contains(&write.code), "{write:?}");
-    let advice = cluster.expect(0, &["advise"]).await.text();
+    let advice = cluster.expect(0, "advise").await.text();
     assert!(
         advice.contains("quorate server --id 3") && !advice.contains("node replace"),
         "{advice}"
     );
     cluster.node(1).kill();
-    let refused = cluster.run(&["put", "k", "w", "--timeout", "500ms"]).await;
+    let refused = cluster.run("put k w --timeout 500ms").await;
     assert_eq!(refused.code, 5, "{refused:?}");
 }

@@ -35,17 +35,18 @@ async fn files_and_prefixes_give_the_intended_values() {
         assert_eq!(variables.text(), "DB_HOST=h\nEMPTY=", "{name}");
     }
     let path = write(cluster.dir(), "twice.yaml", "a/b: 1\na:\n  b: 2\n");
-    let refused = cluster.expect(2, &["config", "apply", "app", &path]).await;
-    assert!(refused.stderr.contains("twice.yaml: line 3"), "{refused:?}");
+    cluster
+        .expect_stderr(2, &["config", "apply", "app", &path], "twice.yaml: line 3")
+        .await;
     for template in ["{{ get('apple/token', 'none') }}", "{{ keys('apple/') }}"] {
         let path = write(cluster.dir(), "t.j2", template);
-        let refused = cluster
-            .expect(
+        cluster
+            .expect_stderr(
                 1,
                 &["render", &path, &format!("{path}.out"), "--prefix", "app/"],
+                "outside --prefix",
             )
             .await;
-        assert!(refused.stderr.contains("outside --prefix"), "{refused:?}");
     }
 }
 

@@ -103,8 +103,9 @@ async fn values_outlast_the_cluster_until_it_is_restored() {
     assert_eq!(read(&cluster, "out"), "lost");
     let from_copy = format!("exec --prefix app --cache {dir}/cache -- printenv V");
     assert_eq!(cluster.expect(0, &from_copy).await.text(), "lost");
-    let empty = cluster.expect(0, "exec --prefix other -- true").await;
-    assert!(empty.stderr.contains("is empty"), "{empty:?}");
+    cluster
+        .expect_stderr(0, "exec --prefix other -- true", "is empty")
+        .await;
     let _without_copy = spawn(&cluster, "exec --prefix app -- sh -c", "echo $V > late");
     wait_for(&cluster, "errors", "until its keyspace is restored").await;
 

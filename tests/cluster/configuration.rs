@@ -27,7 +27,7 @@ fn yaml_tree(files: usize) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     for number in 0..files {
         let text = format!("replicas: {number}\nimage: \"app:{number}\"\nlimits:\n  cpu: 2\n");
-        write(dir.path(), name(number), &text);
+        write(dir.path(), name(number), text);
     }
     dir
 }
@@ -90,15 +90,15 @@ async fn large_bundle_applies_atomically_and_round_trips() {
     let again = cluster.expect(0, &second).await.json();
     assert!(again["step"].is_null(), "{again}");
 
-    let rollback = ["config", "rollback", "app", "1", "--output", "json"];
-    assert_eq!(counts(&cluster.expect(0, &rollback).await), (0, 10, 0));
+    let rollback = "config rollback app 1 --output json";
+    assert_eq!(counts(&cluster.expect(0, rollback).await), (0, 10, 0));
     let out = tempfile::tempdir().unwrap();
     let out = out.path().join("out");
     let export = ["config", "export", "app", out.to_str().unwrap()];
     cluster.expect(0, &export).await;
     assert_eq!(read_tree(&out), before);
-    let history = ["config", "history", "app", "--output", "json"];
-    let history = cluster.expect(0, &history).await.lines();
+    let history = "config history app --output json";
+    let history = cluster.expect(0, history).await.lines();
     let kinds: Vec<_> = history
         .iter()
         .map(|step| step["kind"].as_str().unwrap())
@@ -114,36 +114,28 @@ async fn keys_that_are_not_in_the_bundle_stay_until_they_are_pruned() {
     write(folder.path(), "a", "1");
     write(folder.path(), "b/c", "\u{0}\u{1}");
     let dir = folder.path().to_str().unwrap();
-    cluster.expect(0, &["put", "app/by-hand", "mine"]).await;
-    cluster.expect(0, &["put", "apple", "another"]).await;
+    cluster.expect(0, "put app/by-hand mine").await;
+    cluster.expect(0, "put apple another").await;
     cluster.expect(0, &["config", "apply", "app", dir]).await;
-    assert_eq!(
-        cluster.expect(0, &["get", "app/by-hand"]).await.text(),
-        "mine"
-    );
+    assert_eq!(cluster.expect(0, "get app/by-hand").await.text(), "mine");
 
     std::fs::remove_file(folder.path().join("a")).unwrap();
     let kept = ["config", "apply", "app", dir, "--output", "json"];
     assert!(cluster.expect(0, &kept).await.json()["step"].is_null());
     let pruned = ["config", "apply", "app", dir, "--prune", "--output", "json"];
     assert_eq!(counts(&cluster.expect(0, &pruned).await), (0, 0, 2));
-    cluster.expect(3, &["get", "app/by-hand"]).await;
-    assert_eq!(cluster.expect(0, &["get", "apple"]).await.text(), "another");
+    cluster.expect(3, "get app/by-hand").await;
+    assert_eq!(cluster.expect(0, "get apple").await.text(), "another");
 
     // Rollback restores manually written keys as well as keys from a bundle.
-    cluster.expect(0, &["config", "rollback", "app"]).await;
-    assert_eq!(
-        cluster.expect(0, &["get", "app/by-hand"]).await.text(),
-        "mine"
-    );
-    assert_eq!(cluster.expect(0, &["get", "app/a"]).await.text(), "1");
-    let shown = cluster
-        .expect(0, &["config", "show", "app", "--step", "2"])
-        .await;
+    cluster.expect(0, "config rollback app").await;
+    assert_eq!(cluster.expect(0, "get app/by-hand").await.text(), "mine");
+    assert_eq!(cluster.expect(0, "get app/a").await.text(), "1");
+    let shown = cluster.expect(0, "config show app --step 2").await;
     assert_eq!(shown.text(), "b/c = \u{0}\u{1}");
-    cluster.expect(3, &["config", "rollback", "app", "9"]).await;
-    cluster.expect(3, &["config", "rollback", "none"]).await;
-    cluster.expect(3, &["config", "history", "none"]).await;
+    cluster.expect(3, "config rollback app 9").await;
+    cluster.expect(3, "config rollback none").await;
+    cluster.expect(3, "config history none").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -189,10 +181,7 @@ async fn documents_flatten_to_keys_and_invalid_bundles_change_nothing() {
     cluster
         .expect(0, &["config", "apply", "app", yaml.to_str().unwrap()])
         .await;
-    assert_eq!(
-        cluster.expect(0, &["get", "app/db/port"]).await.text(),
-        "5432"
-    );
+    assert_eq!(cluster.expect(0, "get app/db/port").await.text(), "5432");
     let json = dir.path().join("out.json");
     let export = ["config", "export", "app", json.to_str().unwrap()];
     cluster.expect(0, &export).await;
@@ -218,20 +207,13 @@ async fn documents_flatten_to_keys_and_invalid_bundles_change_nothing() {
     write(one.path(), "fits", "x");
     write(one.path(), "large", "x".repeat((1 << 20) + 1));
     let one = one.path().to_str().unwrap();
-    let output = cluster.expect(2, &["config", "apply", "app", one]).await;
-    assert!(output.stderr.contains("app/large: "), "{output:?}");
-    let spread = [
-        "keyspace",
-        "create",
-        "spread",
-        "--partitioning",
-        "hash(4)",
-        "--replication",
-        "1",
-    ];
-    cluster.expect(0, &spread).await;
-    let output = cluster
-        .expect(
+    cluster
+        .expect_stderr(2, &["config", "apply", "app", one], "app/large: ")
+        .await;
+    let spread = "keyspace create spread --partitioning hash(4) --replication 1";
+    cluster.expect(0, spread).await;
+    cluster
+        .expect_stderr(
             2,
             &[
                 "config",
@@ -241,12 +223,12 @@ async fn documents_flatten_to_keys_and_invalid_bundles_change_nothing() {
                 "--keyspace",
                 "spread",
             ],
+            "hash(4)",
         )
         .await;
-    assert!(output.stderr.contains("hash(4)"), "{output:?}");
-    let scan = ["scan", "--keyspace", "spread", "--keys-only"];
+    let scan = "scan --keyspace spread --keys-only";
     assert_eq!(
-        cluster.expect(0, &scan).await.text(),
+        cluster.expect(0, scan).await.text(),
         "",
         "something was stored"
     );
@@ -254,15 +236,15 @@ async fn documents_flatten_to_keys_and_invalid_bundles_change_nothing() {
     for number in 0..24 {
         write(large.path(), number.to_string(), "x".repeat(1 << 20));
     }
-    let output = cluster
-        .expect(
+    cluster
+        .expect_stderr(
             2,
             &["config", "apply", "app", large.path().to_str().unwrap()],
+            "limit",
         )
         .await;
-    assert!(output.stderr.contains("limit"), "{output:?}");
-    let steps = ["config", "history", "app", "--output", "json"];
-    assert_eq!(cluster.expect(0, &steps).await.lines().len(), 1);
+    let steps = "config history app --output json";
+    assert_eq!(cluster.expect(0, steps).await.lines().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -291,7 +273,7 @@ async fn document_export_preserves_formatting() {
         std::fs::read_to_string(path(name)).unwrap()
     };
     assert_eq!(export("b.yaml").await, text);
-    cluster.expect(0, &["put", "app/notes/new", "1"]).await;
+    cluster.expect(0, "put app/notes/new 1").await;
     let changed = export("c.yaml").await;
     assert!(changed.contains("  team.example/owner: ann\n"), "{changed}");
     assert!(changed.contains("port: \"5\"\n"), "{changed}");
@@ -302,8 +284,8 @@ async fn document_export_preserves_formatting() {
     let other = ["config", "apply", "app", &path("d.json"), "--prune"];
     cluster.expect(0, &other).await;
     assert_eq!(export("e.json").await, "{\"zip\": \"9\"}");
-    let rollback = ["config", "rollback", "app", "1", "--prune"];
-    cluster.expect(0, &rollback).await;
+    let rollback = "config rollback app 1 --prune";
+    cluster.expect(0, rollback).await;
     assert_eq!(export("f.yaml").await, text);
 }
 
@@ -550,7 +532,7 @@ async fn history_limit_prunes_steps_and_their_values() {
     assert_eq!(numbers(&config).await, [11, 10]);
     let one = ["config", "apply", "app", path, "--keep-history", "1"];
     cluster.expect(2, &one).await;
-    let back = cluster.expect(0, &["config", "rollback", "app"]).await;
+    let back = cluster.expect(0, "config rollback app").await;
     assert!(back.text().contains("step 12"), "{back:?}");
     let expected = bundle("now 3", "y");
     assert_eq!(values(&config).await, expected);

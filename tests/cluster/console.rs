@@ -79,9 +79,9 @@ async fn populate(cluster: &Cluster) {
             .unwrap();
         config.apply(&plan, MARKUP, MARKUP).await.unwrap();
     }
-    cluster.expect(0, &["flag", "set", "dark", "true"]).await;
+    cluster.expect(0, "flag set dark true").await;
     cluster
-        .expect(0, &["keyspace", "create", "docs", "--conflict", "siblings"])
+        .expect(0, "keyspace create docs --conflict siblings")
         .await;
     let docs = cluster.client().keyspace("docs").unwrap();
     for value in ["one", "two"] {
@@ -115,10 +115,7 @@ async fn check_keyboard_actions(browser: &mut Browser, console: &str, cluster: &
         presses.iter().for_each(|expected| browser.press(expected));
         browser.wait_for_text(outcome);
     }
-    assert_eq!(
-        cluster.expect(0, &["get", "app/k"]).await.stdout,
-        b"first\n"
-    );
+    assert_eq!(cluster.expect(0, "get app/k").await.stdout, b"first\n");
     let docs = cluster.client().keyspace("docs").unwrap();
     let has_one_value = async || {
         docs.get("title")

@@ -48,9 +48,9 @@ fn copy_dir(from: &Path, to: &Path) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_node_does_not_vote_until_rebuilt() {
     let mut cluster = Cluster::start(3).await;
-    cluster.expect(0, &["put", "acked", "old"]).await;
+    cluster.expect(0, "put acked old").await;
     cluster.node(2).kill();
-    cluster.expect(0, &["put", "acked", "NEW"]).await;
+    cluster.expect(0, "put acked NEW").await;
     cluster.node(1).kill();
     cluster.node(3).kill();
     std::fs::remove_dir_all(&cluster.node(3).dir).unwrap();
@@ -106,7 +106,7 @@ async fn wiped_node_does_not_vote_until_rebuilt() {
 #[ignore = "slow"]
 async fn stale_data_dir_is_set_aside_and_rebuilt() {
     let mut cluster = Cluster::start(3).await;
-    cluster.expect(0, &["put", "acked", "old"]).await;
+    cluster.expect(0, "put acked old").await;
     let dir = cluster.node(3).dir.clone();
     let old_copy = cluster.dir().join("kept");
     assert!(cluster.node(3).terminate().await.success());

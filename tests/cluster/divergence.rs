@@ -52,11 +52,11 @@ async fn diverged_replica_is_reported_and_replaced() {
     let mut cluster = Cluster::start(3).await;
     let diverged = cluster.leader().await % 3 + 1;
     cluster.node(diverged).terminate().await;
-    cluster.expect(0, &["put", "next", "entry"]).await;
+    cluster.expect(0, "put next entry").await;
     inject_divergence(&cluster.node(diverged).dir).await;
     cluster.node(diverged).start();
     let alarm = async |cluster: &Cluster| {
-        let status = cluster.run(&["status"]).await.text();
+        let status = cluster.run("status").await.text();
         status
             .lines()
             .find(|line| line.contains("differ"))

@@ -16,7 +16,7 @@ const REQUESTS: [&[&str]; 5] = [
 #[ignore = "slow"]
 async fn client_retries_past_node_without_catalog() {
     let mut cluster = Cluster::start(3).await;
-    cluster.expect(0, &["put", "k", "v"]).await;
+    cluster.expect(0, "put k v").await;
     let endpoints = cluster.endpoints();
     check_new_keyspaces_are_visible(&cluster, &endpoints).await;
 
@@ -55,12 +55,10 @@ async fn client_retries_past_node_without_catalog() {
     }
     for request in REQUESTS {
         let arguments = [request, &["--timeout", "3s"][..]].concat();
-        let refused = cluster.expect(5, &arguments).await;
-        assert!(refused.stderr.contains("no majority"), "{refused:?}");
+        cluster.expect_stderr(5, &arguments, "no majority").await;
     }
-    let missing = ["get", "k", "--keyspace", "nowhere"];
-    let missing = cluster.expect(3, &missing).await;
-    assert!(missing.stderr.contains("no keyspace"), "{missing:?}");
+    let missing = "get k --keyspace nowhere";
+    cluster.expect_stderr(3, missing, "no keyspace").await;
 }
 
 /// A keyspace created through one node is immediately visible on the others.

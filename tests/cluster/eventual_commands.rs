@@ -43,7 +43,7 @@ async fn conflict(cluster: &Cluster, key: &str, values: [&str; 2]) -> [String; 2
 
 async fn contexts(cluster: &Cluster) {
     let docs = cluster.keyspace("docs");
-    let put = docs.expect(0, &["put", "title", "A", "-o", "json"]).await;
+    let put = docs.expect(0, "put title A -o json").await;
     let put = put.json();
     assert_eq!(put["key"], "title");
     assert!(put["dot"].is_string() && put["revision"].is_null(), "{put}");
@@ -51,11 +51,11 @@ async fn contexts(cluster: &Cluster) {
     let seen = cluster.dir().join("seen");
     let seen = seen.to_str().unwrap();
     docs.expect(0, &["get", "title", "--context", seen]).await;
-    docs.expect(0, &["put", "title", "B"]).await;
+    docs.expect(0, "put title B").await;
     // This context covers A, which is already replaced, but not B.
     docs.expect(0, &["put", "title", "C", "--context", seen])
         .await;
-    let got = docs.expect(0, &["get", "title", "-o", "json"]).await.json();
+    let got = docs.expect(0, "get title -o json").await.json();
     assert_eq!(values(&got), ["B", "C"], "{got}");
     assert!(got["context"].is_string(), "{got}");
 
@@ -63,13 +63,11 @@ async fn contexts(cluster: &Cluster) {
     docs.expect(0, &["get", "title", "--context", seen]).await;
     docs.expect(0, &["put", "title", "D", "--context", seen])
         .await;
-    assert_eq!(docs.expect(0, &["get", "title"]).await.stdout, b"D\n");
+    assert_eq!(docs.expect(0, "get title").await.stdout, b"D\n");
 
-    let other = docs
-        .expect(2, &["put", "other", "v", "--context", seen])
+    docs.expect_stderr(2, &["put", "other", "v", "--context", seen], "context")
         .await;
-    assert!(other.stderr.contains("context"), "{other:?}");
-    docs.expect(3, &["get", "other"]).await;
+    docs.expect(3, "get other").await;
 }
 
 /// Returns all values of a key, sorted.
@@ -86,34 +84,32 @@ fn values(got: &Value) -> Vec<String> {
 async fn resolutions(cluster: &Cluster) {
     let docs = cluster.keyspace("docs");
     let dots = conflict(cluster, "k", ["one", "two"]).await;
-    let shown = docs.expect(0, &["get", "k"]).await.text();
+    let shown = docs.expect(0, "get k").await.text();
     for dot in &dots {
         assert!(shown.contains(&format!(", dot {dot}\n")), "{shown}");
     }
-    let listed = docs.expect(0, &["resolve", "k"]).await;
+    let listed = docs.expect(0, "resolve k").await;
     assert_eq!(listed.text(), shown);
     assert!(listed.stderr.contains("--pick"), "{listed:?}");
-    docs.expect(2, &["resolve", "k", "--pick", "3"]).await;
+    docs.expect(2, "resolve k --pick 3").await;
 
     docs.expect(0, &["resolve", "k", "--pick", &dots[1]]).await;
-    assert_eq!(docs.expect(0, &["get", "k"]).await.text(), "two");
-    let again = docs.expect(0, &["resolve", "k", "--pick", "1"]).await;
+    assert_eq!(docs.expect(0, "get k").await.text(), "two");
+    let again = docs.expect(0, "resolve k --pick 1").await;
     assert!(again.text().contains("nothing to resolve"), "{again:?}");
 
     conflict(cluster, "k", ["one", "two"]).await;
-    docs.expect(0, &["resolve", "k", "--value", "both"]).await;
-    assert_eq!(docs.expect(0, &["get", "k"]).await.text(), "both");
+    docs.expect(0, "resolve k --value both").await;
+    assert_eq!(docs.expect(0, "get k").await.text(), "both");
 
     conflict(cluster, "k", ["one", "two"]).await;
-    let resolved = docs
-        .expect(0, &["resolve", "k", "--delete", "-o", "json"])
-        .await;
+    let resolved = docs.expect(0, "resolve k --delete -o json").await;
     assert_eq!(resolved.json()["resolved"], true, "{resolved:?}");
-    docs.expect(3, &["get", "k"]).await;
-    docs.expect(3, &["resolve", "k"]).await;
+    docs.expect(3, "get k").await;
+    docs.expect(3, "resolve k").await;
 
-    docs.expect(0, &["put", "k", "v"]).await;
-    let deleted = docs.expect(0, &["delete", "k", "-o", "json"]).await.json();
+    docs.expect(0, "put k v").await;
+    let deleted = docs.expect(0, "delete k -o json").await.json();
     assert_eq!(deleted["deleted"], 1, "{deleted}");
     assert!(deleted["dot"].is_string(), "{deleted}");
 }
@@ -135,7 +131,7 @@ async fn editors(cluster: &Cluster) {
     }
     let merged = edit("sed -i '/^[<=>]/d'").await;
     assert_eq!(merged.code, 0, "{merged:?}");
-    assert_eq!(docs.expect(0, &["get", "k"]).await.text(), "one\ntwo");
+    assert_eq!(docs.expect(0, "get k").await.text(), "one\ntwo");
     let drafts = std::fs::read_dir(cluster.dir()).unwrap();
     let drafts = drafts.filter(|entry| {
         let name = entry.as_ref().unwrap().file_name();
@@ -207,23 +203,21 @@ async fn counters_sets_and_maps_have_their_commands() {
     maps(&cluster).await;
     for policy in ["counter", "set", "map"] {
         let typed = cluster.keyspace(policy);
-        let refused = typed.expect(2, &["put", "k", "v"]).await;
+        let refused = typed.expect(2, "put k v").await;
         assert!(refused.stderr.contains(policy), "{refused:?}");
         assert!(refused.stderr.contains("quorate incr"), "{refused:?}");
         let to = cluster.dir().join("typed");
         let export = ["export", "--to", to.to_str().unwrap()];
-        let refused = typed.expect(2, &export).await;
-        assert!(refused.stderr.contains(policy), "{refused:?}");
+        typed.expect_stderr(2, &export, policy).await;
         assert!(!to.exists());
         if policy == "counter" {
-            typed.expect(0, &["incr", "left", "3"]).await;
+            typed.expect(0, "incr left 3").await;
         }
         check_export_round_trip(&cluster, policy).await;
     }
-    let refused = cluster
-        .expect(2, &["incr", "k", "--level", "eventual:one"])
+    cluster
+        .expect_stderr(2, "incr k --level eventual:one", "siblings")
         .await;
-    assert!(refused.stderr.contains("siblings"), "{refused:?}");
 }
 
 /// Exports a keyspace as JSON lines, imports it into another with the same policy, and compares them.
@@ -251,37 +245,27 @@ async fn check_export_round_trip(cluster: &Cluster, policy: &str) {
 
 async fn counters(cluster: &Cluster) {
     let typed = cluster.keyspace("counter");
-    assert_eq!(typed.expect(0, &["incr", "n"]).await.text(), "1");
-    assert_eq!(typed.expect(0, &["incr", "n", "41"]).await.text(), "42");
-    let down = typed
-        .expect(0, &["incr", "n", "-50", "-o", "json"])
-        .await
-        .json();
+    assert_eq!(typed.expect(0, "incr n").await.text(), "1");
+    assert_eq!(typed.expect(0, "incr n 41").await.text(), "42");
+    let down = typed.expect(0, "incr n -50 -o json").await.json();
     assert_eq!((&down["key"], &down["counter"]), (&json!("n"), &json!(-8)));
     assert!(down["dot"].is_string(), "{down}");
-    assert_eq!(typed.expect(0, &["get", "n"]).await.stdout, b"-8\n");
-    assert_eq!(typed.expect(0, &["get", "n", "--raw"]).await.stdout, b"-8");
-    let got = typed.expect(0, &["get", "n", "-o", "json"]).await.json();
+    assert_eq!(typed.expect(0, "get n").await.stdout, b"-8\n");
+    assert_eq!(typed.expect(0, "get n --raw").await.stdout, b"-8");
+    let got = typed.expect(0, "get n -o json").await.json();
     assert_eq!(got["counter"], -8, "{got}");
     let max = i64::MAX.to_string();
     typed.expect(0, &["incr", "n", &max]).await;
-    typed.expect(1, &["incr", "n", "9"]).await;
-    typed.expect(0, &["delete", "n"]).await;
-    typed.expect(3, &["get", "n"]).await;
+    typed.expect(1, "incr n 9").await;
+    typed.expect(0, "delete n").await;
+    typed.expect(3, "get n").await;
 }
 
 async fn sets(cluster: &Cluster) {
     let typed = cluster.keyspace("set");
-    typed
-        .expect(0, &["set-add", "s", "red", "green", "blue"])
-        .await;
-    assert_eq!(
-        typed.expect(0, &["get", "s"]).await.text(),
-        "blue\ngreen\nred"
-    );
-    let removed = typed
-        .expect(0, &["set-remove", "s", "red", "absent", "-o", "json"])
-        .await;
+    typed.expect(0, "set-add s red green blue").await;
+    assert_eq!(typed.expect(0, "get s").await.text(), "blue\ngreen\nred");
+    let removed = typed.expect(0, "set-remove s red absent -o json").await;
     assert_eq!(removed.json()["set"], json!(["blue", "green"]));
     // A removal with an empty context removes nothing.
     let empty = cluster.dir().join("nothing-seen");
@@ -290,29 +274,27 @@ async fn sets(cluster: &Cluster) {
     typed
         .expect(0, &["set-remove", "s", "blue", "--context", context])
         .await;
-    let got = typed.expect(0, &["get", "s", "-o", "json"]).await.json();
+    let got = typed.expect(0, "get s -o json").await.json();
     assert_eq!(got["set"], json!(["blue", "green"]), "{got}");
 }
 
 async fn maps(cluster: &Cluster) {
     let typed = cluster.keyspace("map");
-    typed.expect(0, &["map-put", "ada", "name", "Ada"]).await;
-    typed
-        .expect(0, &["map-put", "ada", "email", "ada@example.org"])
-        .await;
-    let text = typed.expect(0, &["get", "ada"]).await.text();
+    typed.expect(0, "map-put ada name Ada").await;
+    typed.expect(0, "map-put ada email ada@example.org").await;
+    let text = typed.expect(0, "get ada").await.text();
     assert_eq!(text, "email: ada@example.org\nname: Ada");
-    typed.expect(0, &["map-remove", "ada", "email"]).await;
-    let got = typed.expect(0, &["get", "ada", "-o", "json"]).await.json();
+    typed.expect(0, "map-remove ada email").await;
+    let got = typed.expect(0, "get ada -o json").await.json();
     assert_eq!(got["map"], json!({"name": {"value": "Ada"}}), "{got}");
-    let resolved = typed.expect(0, &["resolve", "ada"]).await.text();
+    let resolved = typed.expect(0, "resolve ada").await.text();
     assert!(resolved.contains("merge automatically"), "{resolved}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_node_of_three_serves_eventual_levels() {
     let mut cluster = Cluster::start(3).await;
-    cluster.expect(0, &["put", "k", "committed"]).await;
+    cluster.expect(0, "put k committed").await;
     cluster.node(2).kill();
     cluster.node(3).signal("STOP");
     let level = ["--level", "eventual:one"];
@@ -333,12 +315,13 @@ async fn one_node_of_three_serves_eventual_levels() {
             .await;
         assert_eq!(got.text(), key);
     }
-    let refused = cluster.run(&["get", "k", "--timeout", "1500ms"]).await;
+    let refused = cluster.run("get k --timeout 1500ms").await;
     assert_eq!(refused.code, 5, "{refused:?}");
     let first = cluster.node(1).listen.to_string();
     let get_all = ["get", "k", "--level", "eventual:all", "--endpoints", &first];
-    let refused = cluster.expect(5, &get_all).await;
-    assert!(refused.stderr.contains("--level eventual:1"), "{refused:?}");
+    cluster
+        .expect_stderr(5, &get_all, "--level eventual:1")
+        .await;
     cluster.node(3).signal("CONT");
     cluster.node(2).start();
     cluster.ready().await;
@@ -346,8 +329,8 @@ async fn one_node_of_three_serves_eventual_levels() {
         "the puts at the other nodes",
         PROPAGATION_TIMEOUT,
         async || {
-            let all = ["get", "n/7", "--level", "eventual:all"];
-            cluster.run(&all).await.text() == "n/7"
+            let all = "get n/7 --level eventual:all";
+            cluster.run(all).await.text() == "n/7"
         },
     )
     .await;

@@ -31,9 +31,7 @@ fn lines(file: &Path) -> Vec<Value> {
 #[ignore = "slow"]
 async fn file_feed_has_each_change_once_across_kills_splits_and_merges() {
     let cluster = Cluster::start(1).await;
-    cluster
-        .expect(0, &["keyspace", "create", "s", "--mode", "strong"])
-        .await;
+    cluster.expect(0, "keyspace create s --mode strong").await;
     let client = cluster.client().keyspace("s").unwrap();
     let file = cluster.dir().join("feed.jsonl");
     let arguments = ["k/", "--keyspace", "s", "--to", file.to_str().unwrap()];
@@ -67,10 +65,9 @@ async fn file_feed_has_each_change_once_across_kills_splits_and_merges() {
     }
     let mut feed = start(&cluster, &arguments);
     resolved(written.last().unwrap().1).await;
-    let second = cluster
-        .expect(1, &[&["feed"], &arguments[..]].concat())
+    cluster
+        .expect_stderr(1, &[&["feed"], &arguments[..]].concat(), "another feed")
         .await;
-    assert!(second.stderr.contains("another feed"), "{second:?}");
     feed.kill().await.unwrap();
     let other = cluster
         .expect(2, &[&["feed"], &arguments[1..]].concat())
@@ -137,10 +134,10 @@ async fn http_feed_resends_unacknowledged_changes() {
     let arguments = ["k/", "--to", &to, "--cursor", cursor.to_str().unwrap()];
     let mut feed = start(&cluster, &arguments);
     respond_until(&listener, "resolved", 200).await;
-    cluster.expect(0, &["put", "k/1", "v"]).await;
+    cluster.expect(0, "put k/1 v").await;
     let refused = respond_until(&listener, "k/1", 503).await;
     assert_eq!(respond_until(&listener, "", 200).await, refused);
-    cluster.expect(0, &["put", "k/2", "v"]).await;
+    cluster.expect(0, "put k/2 v").await;
     respond_until(&listener, "k/2", 404).await;
     assert_eq!(feed.wait().await.unwrap().code(), Some(1));
 
@@ -165,11 +162,11 @@ async fn file_feed_continues_after_rotation_while_running_or_stopped() {
     let mut feed = start(&cluster, &arguments);
     has_line("type", "resolved").await;
     std::fs::rename(&file, &old).unwrap();
-    cluster.expect(0, &["put", "running", "v"]).await;
+    cluster.expect(0, "put running v").await;
     has_line("key", "running").await;
     feed.kill().await.unwrap();
     std::fs::rename(&file, &old).unwrap();
-    cluster.expect(0, &["put", "stopped", "v"]).await;
+    cluster.expect(0, "put stopped v").await;
     let mut feed = start(&cluster, &arguments);
     has_line("key", "stopped").await;
     feed.kill().await.unwrap();

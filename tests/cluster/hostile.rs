@@ -75,8 +75,8 @@ async fn node_survives_garbage_partial_requests_and_idle_connections() {
     // Idle connections are evicted in favour of active ones.
     let client = cluster.client();
     retry("a put", TIMEOUT, || client.put("k", "v")).await;
-    cluster.expect(0, &["put", "k", "v"]).await;
-    cluster.expect(0, &["get", "k"]).await;
+    cluster.expect(0, "put k v").await;
+    cluster.expect(0, "get k").await;
     let after = cluster.node(1).resident_kib();
     let files = cluster.node(1).open_files();
     eprintln!(
@@ -175,8 +175,8 @@ async fn transaction_too_large_to_replicate_is_rejected() {
     assert!(refused.message().contains(&limit), "{refused:?}");
     let details = refused.get_error_details();
     assert_eq!(details.error_info().unwrap().metadata["effect"], "none");
-    cluster.expect(0, &["put", "k", "v"]).await;
-    cluster.expect(3, &["get", "k00000"]).await;
+    cluster.expect(0, "put k v").await;
+    cluster.expect(3, "get k00000").await;
 }
 
 fn large_get(id: u64) -> v1::PipelineRequest {

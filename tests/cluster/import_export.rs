@@ -77,7 +77,7 @@ async fn tree_round_trips_through_import_and_export() {
     let started = Instant::now();
     let out = cluster.dir().join("out");
     // The key that the harness wrote is not part of the tree.
-    cluster.expect(0, &["delete", "ready"]).await;
+    cluster.expect(0, "delete ready").await;
     cluster
         .expect(0, &["export", "--to", out.to_str().unwrap()])
         .await;
@@ -103,8 +103,7 @@ async fn lines(cluster: &Cluster, tree: &Path) {
         .await;
     assert_equal(tree, &out);
     let existing = ["export", "copy/", "--to", out.to_str().unwrap()];
-    let existing = cluster.expect(2, &existing).await;
-    assert!(existing.stderr.contains("out-of-lines"), "{existing:?}");
+    cluster.expect_stderr(2, &existing, "out-of-lines").await;
 }
 
 /// JSON Lines preserve siblings and TTLs, which plain files cannot, in mixed and eventual keyspaces.
@@ -124,13 +123,9 @@ async fn json_lines_preserve_siblings_and_ttls() {
             let put = [&["put", "s", value], &level[..], &context_args, flags].concat();
             keyspace.expect(0, &put).await;
         }
-        keyspace
-            .expect(0, &["put", "short", "v", "--ttl", "10s"])
-            .await;
-        keyspace
-            .expect(0, &["put", "long", "v", "--ttl", "1h"])
-            .await;
-        keyspace.expect(0, &["put", "plain", "v"]).await;
+        keyspace.expect(0, "put short v --ttl 10s").await;
+        keyspace.expect(0, "put long v --ttl 1h").await;
+        keyspace.expect(0, "put plain v").await;
         let read_values = async || {
             let get = [&["get", "s", "-o", "json"], &level[..]].concat();
             let got = keyspace.expect(0, &get).await.json();
@@ -158,7 +153,7 @@ async fn json_lines_preserve_siblings_and_ttls() {
                 .all(|value| text.contains(value))
         })
         .await;
-        keyspace.expect(0, &["delete", "s", "long", "plain"]).await;
+        keyspace.expect(0, "delete s long plain").await;
         wait_until(
             "the short TTL to expire",
             Duration::from_secs(20),
@@ -180,15 +175,9 @@ async fn json_lines_preserve_siblings_and_ttls() {
             (&again["written"], &again["unchanged"]),
             (&0.into(), &3.into())
         );
-        let long = keyspace
-            .expect(0, &["get", "long", "-o", "json"])
-            .await
-            .json();
+        let long = keyspace.expect(0, "get long -o json").await.json();
         assert!(long["expires_at"].is_u64(), "{long}");
-        let plain = keyspace
-            .expect(0, &["get", "plain", "-o", "json"])
-            .await
-            .json();
+        let plain = keyspace.expect(0, "get plain -o json").await.json();
         assert!(plain.get("expires_at").is_none(), "{plain}");
         let dir = cluster.dir().join(mode);
         let exported = keyspace
@@ -203,18 +192,14 @@ async fn json_lines_preserve_siblings_and_ttls() {
             "{exported:?}"
         );
     }
-    let strong = ["keyspace", "create", "strong", "--mode", "strong"];
-    cluster.expect(0, &strong).await;
+    let strong = "keyspace create strong --mode strong";
+    cluster.expect(0, strong).await;
     let lines = cluster.dir().join("mixed.jsonl");
     let import = ["import", lines.to_str().unwrap(), "--keyspace", "strong"];
-    let refused = cluster.expect(6, &import).await;
-    assert!(
-        refused.stderr.contains("siblings: keyspace strong"),
-        "{refused:?}"
-    );
     cluster
-        .expect(0, &["get", "plain", "--keyspace", "strong"])
+        .expect_stderr(6, &import, "siblings: keyspace strong")
         .await;
+    cluster.expect(0, "get plain --keyspace strong").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -242,7 +227,7 @@ async fn an_import_that_was_interrupted_is_completed_by_the_next() {
     let second = cluster.expect(0, &["import", path, "-o", "json"]).await;
     assert_eq!(count(&second, "failed"), 0, "{second:?}");
     assert!(count(&second, "unchanged") >= first["written"].as_u64().unwrap());
-    cluster.expect(0, &["delete", "ready"]).await;
+    cluster.expect(0, "delete ready").await;
     let out = cluster.dir().join("out");
     cluster
         .expect(0, &["export", "--to", out.to_str().unwrap()])

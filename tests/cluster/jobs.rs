@@ -137,7 +137,7 @@ async fn signals_are_forwarded(cluster: &Cluster, lock: &[&str]) {
             "{name}"
         );
         wait_for_all_to_exit(&pids(cluster)).await;
-        let free = cluster.run(&["get", "job", "--keyspace", "jobs"]).await;
+        let free = cluster.run("get job --keyspace jobs").await;
         assert_eq!(free.code, 3, "the lock must be released: {free:?}");
 
         let before = pids(cluster).len();
@@ -173,9 +173,7 @@ async fn unresponsive_child_is_killed(cluster: &Cluster, lock: &[&str]) {
 async fn losing_lock_stops_children(cluster: &Cluster, lock: &[&str]) {
     let before = pids(cluster).len();
     let child = start(cluster, lock, &format!("{SCRIPT} wait"), before + 2).await;
-    cluster
-        .expect(0, &["delete", "job", "--keyspace", "jobs"])
-        .await;
+    cluster.expect(0, "delete job --keyspace jobs").await;
     assert_eq!(wait_for_output(child).await.0, 4);
     wait_for_all_to_exit(&pids(cluster)).await;
 }
@@ -213,12 +211,12 @@ async fn orphans_are_stopped(cluster: &Cluster, lock: &[&str]) {
 }
 
 async fn restart_stops_previous_child(cluster: &Cluster) {
-    cluster.expect(0, &["put", "app/level", "1"]).await;
+    cluster.expect(0, "put app/level 1").await;
     let exec = [&["exec", "--prefix", "app/", "--restart"][..], &NEVER_KILL].concat();
     let before = pids(cluster).len();
     let child = start(cluster, &exec, &format!("{SCRIPT} wait"), before + 2).await;
     let old = pids(cluster);
-    cluster.expect(0, &["put", "app/level", "2"]).await;
+    cluster.expect(0, "put app/level 2").await;
     wait_for_pids(cluster, before + 4).await;
     assert!(
         !old.into_iter().any(is_running),

@@ -10,16 +10,10 @@ const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keyspaces_are_created_altered_and_dropped() {
     let cluster = Cluster::start(3).await;
-    cluster
-        .expect(0, &["keyspace", "create", "s", "--mode", "strong"])
-        .await;
-    cluster.expect(4, &["keyspace", "create", "s"]).await;
-    cluster
-        .expect(0, &["keyspace", "create", "e", "--mode", "eventual"])
-        .await;
-    cluster
-        .expect(0, &["put", "k", "v", "--keyspace", "s"])
-        .await;
+    cluster.expect(0, "keyspace create s --mode strong").await;
+    cluster.expect(4, "keyspace create s").await;
+    cluster.expect(0, "keyspace create e --mode eventual").await;
+    cluster.expect(0, "put k v --keyspace s").await;
     for level in [
         "eventual:one",
         "eventual:quorum",
@@ -33,65 +27,34 @@ async fn keyspaces_are_created_altered_and_dropped() {
             .await;
     }
     cluster
-        .expect(
-            2,
-            &["get", "k", "--keyspace", "e", "--level", "linearizable"],
-        )
+        .expect(2, "get k --keyspace e --level linearizable")
         .await;
-    cluster
-        .expect(2, &["cas", "k", "v", "--absent", "--keyspace", "e"])
-        .await;
+    cluster.expect(2, "cas k v --absent --keyspace e").await;
 
-    let altered = [
-        "keyspace",
-        "alter",
-        "s",
-        "--history",
-        "1h",
-        "--value-max-bytes",
-        "10",
-    ];
-    cluster.expect(0, &altered).await;
-    let shown = cluster
-        .expect(0, &["keyspace", "show", "s", "-o", "json"])
-        .await
-        .json();
+    let altered = "keyspace alter s --history 1h --value-max-bytes 10";
+    cluster.expect(0, altered).await;
+    let shown = cluster.expect(0, "keyspace show s -o json").await.json();
     assert_eq!(shown["history_ms"], 3_600_000, "{shown}");
-    let long = cluster
-        .expect(2, &["put", "k", "12345678901", "--keyspace", "s"])
-        .await;
-    assert!(long.stderr.contains("10"), "{long:?}");
     cluster
-        .expect(2, &["keyspace", "alter", "s", "--mode", "mixed"])
+        .expect_stderr(2, "put k 12345678901 --keyspace s", "10")
         .await;
-    cluster.expect(2, &["keyspace", "alter", "s"]).await;
-    cluster
-        .expect(3, &["keyspace", "alter", "absent", "--ttl", "1s"])
-        .await;
+    cluster.expect(2, "keyspace alter s --mode mixed").await;
+    cluster.expect(2, "keyspace alter s").await;
+    cluster.expect(3, "keyspace alter absent --ttl 1s").await;
 
-    cluster.expect(0, &["keyspace", "drop", "s"]).await;
-    cluster.expect(3, &["get", "k", "--keyspace", "s"]).await;
-    cluster.expect(3, &["keyspace", "drop", "s"]).await;
+    cluster.expect(0, "keyspace drop s").await;
+    cluster.expect(3, "get k --keyspace s").await;
+    cluster.expect(3, "keyspace drop s").await;
     // A new keyspace with the same name has none of the old data.
-    cluster
-        .expect(0, &["keyspace", "create", "s", "--mode", "strong"])
-        .await;
-    cluster.expect(3, &["get", "k", "--keyspace", "s"]).await;
+    cluster.expect(0, "keyspace create s --mode strong").await;
+    cluster.expect(3, "get k --keyspace s").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scan_is_ordered_across_sixteen_ranges() {
     let cluster = Cluster::start(3).await;
-    let create = [
-        "keyspace",
-        "create",
-        "many",
-        "--partitioning",
-        "hash(16)",
-        "-o",
-        "json",
-    ];
-    let created = cluster.expect(0, &create).await.json();
+    let create = "keyspace create many --partitioning hash(16) -o json";
+    let created = cluster.expect(0, create).await.json();
     assert_eq!(created["ranges"].as_array().unwrap().len(), 16, "{created}");
     let many = cluster.client().keyspace("many").unwrap();
     let pipeline = many.pipeline();
@@ -121,15 +84,8 @@ async fn scan_is_ordered_across_sixteen_ranges() {
         page = many.scan(options.clone()).await.unwrap();
     }
     assert_eq!(found, expected);
-    let reversed = [
-        "scan",
-        "k",
-        "--keys-only",
-        "--reverse",
-        "--keyspace",
-        "many",
-    ];
-    let reversed = cluster.expect(0, &reversed).await.text();
+    let reversed = "scan k --keys-only --reverse --keyspace many";
+    let reversed = cluster.expect(0, reversed).await.text();
     let reversed: Vec<_> = reversed.lines().rev().map(str::to_owned).collect();
     assert_eq!(reversed.len(), KEYS + 1);
     assert!(reversed.is_sorted());
@@ -147,14 +103,9 @@ async fn scan_is_ordered_across_sixteen_ranges() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_keys_are_deleted() {
     let cluster = Cluster::start(3).await;
-    cluster.expect(0, &["put", "stays", "v"]).await;
-    let put = cluster
-        .expect(0, &["put", "goes", "v", "--ttl", "1s", "-o", "json"])
-        .await;
-    let got = cluster
-        .expect(0, &["get", "goes", "-o", "json"])
-        .await
-        .json();
+    cluster.expect(0, "put stays v").await;
+    let put = cluster.expect(0, "put goes v --ttl 1s -o json").await;
+    let got = cluster.expect(0, "get goes -o json").await.json();
     let created = put.json()["revision"].as_u64().unwrap();
     let expires = got["expires_at"].as_u64().unwrap();
     assert!(
@@ -167,9 +118,7 @@ async fn expired_keys_are_deleted() {
     })
     .await;
     assert!(client.get("stays").await.unwrap().entry.is_some());
-    cluster
-        .expect(0, &["keyspace", "create", "short", "--ttl", "500ms"])
-        .await;
+    cluster.expect(0, "keyspace create short --ttl 500ms").await;
     let short = client.keyspace("short").unwrap();
     short.put("k", "v").await.unwrap();
     wait_until("the default expiry", EXPIRY_TIMEOUT, async || {

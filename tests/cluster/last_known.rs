@@ -20,7 +20,7 @@ fn read_text(path: &Path) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exec_uses_local_copy_when_servers_are_unreachable() {
     let mut cluster = Cluster::start(1).await;
-    cluster.expect(0, &["put", "app/db/host", "h1"]).await;
+    cluster.expect(0, "put app/db/host h1").await;
     let cache = cluster.dir().join("cache");
     let cache = cache.to_str().unwrap().to_owned();
     let command = [
@@ -77,8 +77,7 @@ async fn exec_uses_local_copy_when_servers_are_unreachable() {
     // A copy is not used if it is too old, is for another prefix, or is corrupt.
     let mut older = command;
     older[6] = "linearizable@1s > cached:1ms";
-    let refused = cluster.expect(5, &older).await;
-    assert!(refused.stderr.contains("old"), "{refused:?}");
+    cluster.expect_stderr(5, &older, "old").await;
     let mut other = command;
     other[2] = "app/db/";
     cluster.expect(5, &other).await;
@@ -95,8 +94,7 @@ async fn exec_uses_local_copy_when_servers_are_unreachable() {
     let mut bytes = std::fs::read(&file).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     std::fs::write(&file, bytes).unwrap();
-    let refused = cluster.expect(5, &command).await;
-    assert!(refused.stderr.contains("no local copy"), "{refused:?}");
+    cluster.expect_stderr(5, &command, "no local copy").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -160,7 +158,7 @@ async fn local_copy_stays_fresh_and_reports_its_age_when_offline() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn render_updates_file_and_keeps_it_on_failure() {
     let cluster = Cluster::start(1).await;
-    cluster.expect(0, &["put", "app/a", "1"]).await;
+    cluster.expect(0, "put app/a 1").await;
     let dir = cluster.dir().to_owned();
     let (template, out, log) = (dir.join("t.j2"), dir.join("out"), dir.join("log"));
     std::fs::write(&template, "a={{ get('app/a') }}\n").unwrap();
@@ -200,10 +198,9 @@ async fn render_updates_file_and_keeps_it_on_failure() {
     // The template fails halfway through, and the file is left unchanged.
     let half = "a={{ get('app/a') }}\n{{ get('app/none') }}\n";
     std::fs::write(&template, half).unwrap();
-    let failed = cluster.expect(1, &once).await;
-    assert!(failed.stderr.contains("t.j2, line 2"), "{failed:?}");
-    cluster.expect(0, &["put", "app/a", "4"]).await;
-    cluster.expect(0, &["put", "app/none", "now"]).await;
+    cluster.expect_stderr(1, &once, "t.j2, line 2").await;
+    cluster.expect(0, "put app/a 4").await;
+    cluster.expect(0, "put app/none now").await;
     wait_until(
         "the file after the failure",
         PROPAGATION_TIMEOUT,
@@ -216,7 +213,7 @@ async fn render_updates_file_and_keeps_it_on_failure() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exec_restarts_command_when_variables_change() {
     let cluster = Cluster::start(1).await;
-    cluster.expect(0, &["put", "app/level", "1"]).await;
+    cluster.expect(0, "put app/level 1").await;
     let out = cluster.dir().join("out");
     let script = format!("echo $LEVEL >> {}; exec sleep 600", out.display());
     let mut command = cluster.command("exec --prefix app/ --restart -- sh -c");
@@ -225,7 +222,7 @@ async fn exec_restarts_command_when_variables_change() {
         read_text(&out) == "1\n"
     })
     .await;
-    cluster.expect(0, &["put", "app/level", "2"]).await;
+    cluster.expect(0, "put app/level 2").await;
     wait_until("the second start", PROPAGATION_TIMEOUT, async || {
         read_text(&out) == "1\n2\n"
     })
@@ -244,24 +241,16 @@ async fn exec_restarts_command_when_variables_change() {
         "exit 9",
     ];
     cluster.expect(9, &exits).await;
-    let pristine = [
-        "exec",
-        "--prefix",
-        "app/",
-        "--pristine",
-        "--no-upcase",
-        "--",
-        "/usr/bin/env",
-    ];
-    assert_eq!(cluster.expect(0, &pristine).await.text(), "level=2");
-    cluster.expect(0, &["put", "app/LEVEL", "3"]).await;
-    let collision = cluster
-        .expect(1, &["exec", "--prefix", "app/", "--", "true"])
+    let pristine = "exec --prefix app/ --pristine --no-upcase -- /usr/bin/env";
+    assert_eq!(cluster.expect(0, pristine).await.text(), "level=2");
+    cluster.expect(0, "put app/LEVEL 3").await;
+    cluster
+        .expect_stderr(
+            1,
+            "exec --prefix app/ -- true",
+            "both map to the variable LEVEL",
+        )
         .await;
-    assert!(
-        collision.stderr.contains("both map to the variable LEVEL"),
-        "{collision:?}"
-    );
     let unreachable = "exec --prefix app/ --endpoints 127.0.0.1:1 --timeout 1s -- true";
     Cli::default().expect(5, unreachable).await;
 }

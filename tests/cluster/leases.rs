@@ -19,8 +19,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lease_lock_and_election_commands_work() {
     let cluster = Cluster::start(1).await;
-    let create = ["keyspace", "create", "jobs", "--mode", "strong"];
-    cluster.expect(0, &create).await;
+    let create = "keyspace create jobs --mode strong";
+    cluster.expect(0, create).await;
     check_grant_and_revoke(&cluster).await;
     refused(&cluster).await;
     check_expiry(&cluster).await;
@@ -30,13 +30,13 @@ async fn lease_lock_and_election_commands_work() {
 
 async fn check_grant_and_revoke(cluster: &Cluster) {
     let jobs = cluster.keyspace("jobs");
-    let id = jobs.expect(0, &["lease", "grant", "60"]).await;
+    let id = jobs.expect(0, "lease grant 60").await;
     let id = id.text();
     assert_eq!(id.len(), 16, "{id}");
     for key in ["a", "b", "free"] {
         jobs.expect(0, &["put", key, "v", "--lease", &id]).await;
     }
-    jobs.expect(0, &["put", "free", "v"]).await;
+    jobs.expect(0, "put free v").await;
     jobs.expect(4, &["cas", "a", "v", "--absent", "--lease", &id])
         .await;
     jobs.expect(0, &["cas", "c", "v", "--absent", "--lease", &id])
@@ -57,16 +57,12 @@ async fn check_grant_and_revoke(cluster: &Cluster) {
     for key in ["a", "b", "c"] {
         jobs.expect(3, &["get", key]).await;
     }
-    jobs.expect(0, &["get", "free"]).await;
+    jobs.expect(0, "get free").await;
     for command in ["revoke", "show", "keep-alive"] {
-        let not_found = jobs.expect(3, &["lease", command, &id]).await;
-        assert!(not_found.stderr.contains(&id), "{not_found:?}");
+        jobs.expect_stderr(3, &["lease", command, &id], &id).await;
     }
-    let not_found = jobs.expect(3, &["put", "k", "v", "--lease", &id]).await;
-    assert!(
-        not_found.stderr.contains("quorate lease grant"),
-        "{not_found:?}"
-    );
+    jobs.expect_stderr(3, &["put", "k", "v", "--lease", &id], "quorate lease grant")
+        .await;
 }
 
 /// A transaction attaches either all of its puts to their leases, or none.
@@ -134,54 +130,47 @@ async fn refused(cluster: &Cluster) {
         // A million years.
         ("365000000d", "at most 36500d"),
     ] {
-        let refused = jobs.expect(2, &["lease", "grant", "--ttl", ttl]).await;
-        assert!(refused.stderr.contains(expected), "{refused:?}");
+        jobs.expect_stderr(2, &["lease", "grant", "--ttl", ttl], expected)
+            .await;
     }
-    jobs.expect(2, &["lease", "grant", "--ttl", "5s", "--id", "0"])
-        .await;
-    jobs.expect(0, &["lease", "grant", "--ttl", "30s", "--id", "c7"])
-        .await;
-    let again = ["lease", "grant", "--ttl", "30s", "--id", "c7"];
-    let again = jobs.expect(4, &again).await;
-    assert!(again.stderr.contains("another ID"), "{again:?}");
+    jobs.expect(2, "lease grant --ttl 5s --id 0").await;
+    jobs.expect(0, "lease grant --ttl 30s --id c7").await;
+    let again = "lease grant --ttl 30s --id c7";
+    jobs.expect_stderr(4, again, "another ID").await;
     // A million years in seconds, the unit that etcdctl uses.
     for seconds in ["0", "31557600000000"] {
-        let refused = jobs.expect(2, &["lease", "grant", seconds]).await;
-        assert!(refused.stderr.contains("between 1s and 30d"), "{refused:?}");
+        jobs.expect_stderr(2, &["lease", "grant", seconds], "between 1s and 30d")
+            .await;
     }
-    jobs.expect(2, &["lease", "grant"]).await;
-    jobs.expect(2, &["lease", "grant", "5", "--ttl", "5s"])
-        .await;
-    let loose = ["keyspace", "create", "loose", "--mode", "eventual"];
-    cluster.expect(0, &loose).await;
-    let loose = ["lease", "grant", "--ttl", "5s", "--keyspace", "loose"];
-    let loose = cluster.expect(2, &loose).await;
-    assert!(loose.stderr.contains("--mode strong"), "{loose:?}");
+    jobs.expect(2, "lease grant").await;
+    jobs.expect(2, "lease grant 5 --ttl 5s").await;
+    let loose = "keyspace create loose --mode eventual";
+    cluster.expect(0, loose).await;
+    let loose = "lease grant --ttl 5s --keyspace loose";
+    cluster.expect_stderr(2, loose, "--mode strong").await;
     // `default` is a mixed keyspace, in which only writes through the log can have a lease.
-    let id = cluster.expect(0, &["lease", "grant", "--ttl", "30s"]).await;
+    let id = cluster.expect(0, "lease grant --ttl 30s").await;
     let id = id.text();
     let put = ["put", "held", "v", "--lease", &id];
     let eventual = [&put[..], &["--level", "eventual:one"]].concat();
-    let eventual = cluster.expect(2, &eventual).await;
-    assert!(
-        eventual.stderr.contains("--level linearizable"),
-        "{eventual:?}"
-    );
+    cluster
+        .expect_stderr(2, &eventual, "--level linearizable")
+        .await;
     cluster.expect(0, &put).await;
     cluster.expect(0, &["lease", "revoke", &id]).await;
-    cluster.expect(3, &["get", "held"]).await;
+    cluster.expect(3, "get held").await;
 }
 
 async fn check_expiry(cluster: &Cluster) {
     let jobs = cluster.keyspace("jobs");
     let started = Instant::now();
-    let id = jobs.expect(0, &["lease", "grant", "--ttl", "2s"]).await;
+    let id = jobs.expect(0, "lease grant --ttl 2s").await;
     jobs.expect(0, &["put", "short", "v", "--lease", &id.text()])
         .await;
     loop {
         let elapsed = started.elapsed();
-        let get = ["get", "short", "--keyspace", "jobs"];
-        if cluster.run(&get).await.code == 3 {
+        let get = "get short --keyspace jobs";
+        if cluster.run(get).await.code == 3 {
             break;
         }
         assert!(elapsed < WAIT_TIMEOUT, "the key did not expire");
@@ -203,15 +192,17 @@ async fn check_locks(cluster: &Cluster) {
         .await
         .text();
     assert!(token.starts_with("job="), "{token}");
-    assert_eq!(jobs.expect(0, &["get", "state"]).await.text(), "new");
-    let stale = jobs
-        .expect(4, &["put", "state", "old", "--lock", &token])
-        .await;
-    assert!(stale.stderr.contains("no longer has token"), "{stale:?}");
+    assert_eq!(jobs.expect(0, "get state").await.text(), "new");
+    jobs.expect_stderr(
+        4,
+        &["put", "state", "old", "--lock", &token],
+        "no longer has token",
+    )
+    .await;
     jobs.expect(4, &["delete", "state", "--lock", &token]).await;
-    assert_eq!(jobs.expect(0, &["get", "state"]).await.text(), "new");
+    assert_eq!(jobs.expect(0, "get state").await.text(), "new");
     run_with_lock(cluster, 7, "exit 7").await;
-    jobs.expect(3, &["get", "job"]).await;
+    jobs.expect(3, "get job").await;
     let next = run_with_lock(cluster, 0, "echo $QUORATE_LOCK").await.text();
     assert!(
         token_revision(&next) > token_revision(&token),
@@ -249,8 +240,7 @@ async fn check_locks_across_ranges(cluster: &Cluster) {
         cluster.expect(0, &lock).await;
         for key in ["a", "b", "c", "d", "e", "f", "g", "h"] {
             let old = [&put[..], &[keyspace, key, "old"]].concat();
-            let stale = cluster.expect(4, &old).await;
-            assert!(stale.stderr.contains("no longer has token"), "{stale:?}");
+            cluster.expect_stderr(4, &old, "no longer has token").await;
             let get = ["get", key, "--keyspace", keyspace];
             assert_eq!(cluster.expect(0, &get).await.text(), "new");
         }
@@ -274,12 +264,11 @@ async fn elected(cluster: &Cluster, candidate: &str) -> (Child, String) {
 async fn check_elections(cluster: &Cluster) {
     let jobs = cluster.keyspace("jobs");
     let (mut first, token) = elected(cluster, "first").await;
-    assert_eq!(jobs.expect(0, &["get", "chief"]).await.text(), "first");
+    assert_eq!(jobs.expect(0, "get chief").await.text(), "first");
     jobs.expect(0, &["put", "plan", "1", "--lock", &token])
         .await;
-    let other = ["elect", "chief", "other", "--wait", "0s"];
-    let other = jobs.expect(4, &other).await;
-    assert!(other.stderr.contains("held by another"), "{other:?}");
+    let other = "elect chief other --wait 0s";
+    jobs.expect_stderr(4, other, "held by another").await;
     // The killed process cannot revoke its lease, so the lease has to expire.
     first.kill().await.unwrap();
     let (second, next) = elected(cluster, "second").await;
@@ -287,9 +276,9 @@ async fn check_elections(cluster: &Cluster) {
     jobs.expect(4, &["put", "plan", "stale", "--lock", &token])
         .await;
     jobs.expect(0, &["put", "plan", "2", "--lock", &next]).await;
-    assert_eq!(jobs.expect(0, &["get", "plan"]).await.text(), "2");
+    assert_eq!(jobs.expect(0, "get plan").await.text(), "2");
     // Writes of a deposed leader are also rejected if its key was deleted manually.
-    jobs.expect(0, &["delete", "chief"]).await;
+    jobs.expect(0, "delete chief").await;
     jobs.expect(4, &["put", "plan", "3", "--lock", &next]).await;
     drop(second);
 }

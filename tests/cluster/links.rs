@@ -92,7 +92,7 @@ async fn copy_rejects_writes_until_promoted() {
     east.expect(0, "put b 2 --keyspace orders").await;
     east.expect(0, "delete a --keyspace orders").await;
     wait_for_contents(&west, "orders", &["b=2"]).await;
-    let refused = west.run(&["put", "c", "3", "--keyspace", "orders"]).await;
+    let refused = west.run("put c 3 --keyspace orders").await;
     assert!(
         refused.stderr.contains("quorate link promote east"),
         "{refused:?}"
@@ -142,13 +142,13 @@ async fn copy_follows_despite_idle_ranges_and_its_own_rules() {
     assert_eq!(copied.entry.unwrap().expires_at, None);
 
     west.expect(0, "link promote east --yes").await;
-    let refused = west.run(&["put", "c", "long", "--keyspace", "k"]).await;
+    let refused = west.run("put c long --keyspace k").await;
     assert!(refused.stderr.contains("limit of 3"), "{refused:?}");
     wait_until(
         "the duplicate to be found",
         REPLICATION_TIMEOUT,
         async || {
-            west.run(&["index", "list", "--keyspace", "k"])
+            west.run("index list --keyspace k")
                 .await
                 .text()
                 .contains("failed")
@@ -211,7 +211,7 @@ async fn copy_ends_keys_as_its_source_does() {
     west.keyspace("k")
         .run_all(&["link promote east --yes", "get lock", "lease revoke a"])
         .await;
-    west.run(&["lease", "revoke", "b", "--keyspace", "k"]).await;
+    west.run("lease revoke b --keyspace k").await;
     expected.retain(|entry| !entry.starts_with("lock"));
     wait_for_contents(&west, "k", &expected).await;
 }
@@ -237,10 +237,7 @@ async fn copy_revokes_leases_that_ended_in_its_source() {
     west.keyspace("k").run_all(&["lease show a"]).await;
     east.keyspace("k").run_all(&["lease revoke a"]).await;
     wait_until("the lease to be revoked", REPLICATION_TIMEOUT, async || {
-        west.run(&["lease", "show", "a", "--keyspace", "k"])
-            .await
-            .code
-            == 3
+        west.run("lease show a --keyspace k").await.code == 3
     })
     .await;
     west.keyspace("k").run_all(&["lease show b", "get b"]).await;
@@ -253,7 +250,7 @@ async fn restored_counters_are_not_counted_twice() {
     let wait_for_total = async |total: &str| {
         for cluster in [&east, &west] {
             wait_until(total, REPLICATION_TIMEOUT, async || {
-                cluster.run(&["get", "n", "--keyspace", "k"]).await.text() == total
+                cluster.run("get n --keyspace k").await.text() == total
             })
             .await;
         }
@@ -278,8 +275,7 @@ async fn restored_counters_are_not_counted_twice() {
         "link create east {} --keyspace k",
         east.endpoints().join(",")
     );
-    let refused = west.expect(2, &create).await;
-    assert!(refused.stderr.contains("--force"), "{refused:?}");
+    west.expect_stderr(2, &create, "--force").await;
 
     // As the error advises. Afterwards these two keyspaces can be linked again at any time.
     west.keyspace("k").run_all(&["keyspace drop k --yes"]).await;
@@ -308,7 +304,7 @@ async fn outage_longer_than_history_transfers_only_differences() {
         link(&west, &east, "k").await;
         let are_equal = async |west: &Cluster| {
             let east_contents = east.expect(0, "scan --keyspace k").await.stdout;
-            west.run(&["scan", "--keyspace", "k"]).await.stdout == east_contents
+            west.run("scan --keyspace k").await.stdout == east_contents
         };
         let received = async |west: &Cluster| {
             let list = west.expect(0, "link list --output json").await.json();

@@ -59,8 +59,8 @@ async fn wait_for_new_watch(cluster: &Cluster, before: &[(u64, u64)]) -> u64 {
 #[ignore = "timing"]
 async fn waiter_is_notified_when_lock_is_released() {
     let cluster = Cluster::start(3).await;
-    let create = ["keyspace", "create", "jobs", "--mode", "strong"];
-    cluster.expect(0, &create).await;
+    let create = "keyspace create jobs --mode strong";
+    cluster.expect(0, create).await;
     let (one, other) = (client(&cluster, 0), client(&cluster, 1));
     let mut delays = Vec::new();
     for _ in 0..count_from_env("QUORATE_HAND_OVERS", DEFAULT_HANDOVERS) {

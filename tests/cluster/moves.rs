@@ -22,12 +22,13 @@ async fn node_is_drained_under_load_and_removed() {
     load.wait_for_writes("writes", WRITES, WAIT_TIMEOUT).await;
     let drained_node = cluster.leader().await;
     let id = drained_node.to_string();
-    let early = cluster.expect(4, &["node", "remove", &id]).await;
-    assert!(early.stderr.contains("node drain"), "{early:?}");
+    cluster
+        .expect_stderr(4, &["node", "remove", &id], "node drain")
+        .await;
 
     let drained = cluster.expect(0, &["node", "drain", &id]).await;
     assert!(drained.text().contains("is drained"), "{drained:?}");
-    let status = cluster.expect(0, &["status"]).await;
+    let status = cluster.expect(0, "status").await;
     assert!(status.text().contains("is being drained"), "{status:?}");
     let ledger = load.finish().await;
     cluster.expect(0, &["node", "remove", &id]).await;
@@ -68,8 +69,7 @@ async fn manual_replica_move_survives_restart_of_both_nodes() {
         assert!(got.entry.is_some(), "{key}");
     }
     let duplicate = ["range", "move", &range, "--from", "1", "--to", "3"];
-    let refused = cluster.expect(2, &duplicate).await;
-    assert!(refused.stderr.contains("already"), "{refused:?}");
+    cluster.expect_stderr(2, &duplicate, "already").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -78,8 +78,8 @@ async fn a_node_that_joins_gets_its_share() {
     // Balancing also considers load: on a fast disk, the one busy range would count as several ranges.
     let balance_by_count = ["--range-max-requests=1000000000".to_owned()];
     let mut cluster = Cluster::start_with(3, &balance_by_count).await;
-    let create = ["keyspace", "create", "many", "--partitioning", "hash(16)"];
-    cluster.expect(0, &create).await;
+    let create = "keyspace create many --partitioning hash(16)";
+    cluster.expect(0, create).await;
     let load = Load::start(vec![cluster.client(), cluster.client()], "load/");
     cluster.join(4);
     // There are 17 ranges with three replicas each, on four nodes.

@@ -70,7 +70,7 @@ async fn check_login_is_saved(dev: &Dev) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn saved_context_survives_loss_of_login_node() {
     let mut cluster = Cluster::start(3).await;
-    cluster.expect(0, &["put", "k", "v"]).await;
+    cluster.expect(0, "put k v").await;
     let home: TempDir = tempfile::tempdir().unwrap();
     let cli = Cli::default().env("HOME", home.path());
     let login_endpoint = cluster.node(1).listen;
@@ -262,11 +262,12 @@ async fn restore_preserves_authors_and_permissions() {
     )
     .await;
     dev.expect(0, "role grant app --all-keyspaces read").await;
-    let partial = ada.expect(0, &format!("backup create {backups}-ada")).await;
-    assert!(
-        partial.stderr.contains("not included: users"),
-        "{partial:?}"
-    );
+    ada.expect_stderr(
+        0,
+        &format!("backup create {backups}-ada"),
+        "not included: users",
+    )
+    .await;
     dev.expect(0, &format!("backup create {backups}")).await;
     let history = ada.expect(0, "history k --authors").await.text();
     assert_eq!(history.matches("ada").count(), 2, "{history}");

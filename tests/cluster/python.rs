@@ -14,8 +14,5 @@ async fn python_needs_nothing_but_reflection() {
     let mut command = tokio::process::Command::new(&python);
     command.args(["-c", SCRIPT, &cluster.endpoints()[0]]);
     expect_success(command).await;
-    assert_eq!(
-        cluster.expect(0, &["get", "from-python"]).await.text(),
-        "hello"
-    );
+    assert_eq!(cluster.expect(0, "get from-python").await.text(), "hello");
 }

@@ -83,7 +83,7 @@ async fn a_split_keyspace_gets_a_quota_while_a_node_is_down() {
     let alter = || admin.alter_keyspace("default", change.clone());
     retry("the quota to be saved", READY_TIMEOUT, alter).await;
     wait_until("the quota to be shown", READY_TIMEOUT, async || {
-        let shown = cluster.run(&["config", "quota", "show", "app"]).await;
+        let shown = cluster.run("config quota show app").await;
         shown.code == 0 && shown.text().contains("2 of 1")
     })
     .await;
@@ -144,8 +144,9 @@ async fn check_invalid_quotas(cluster: &Cluster) {
     let set = |rest: &[&'static str]| [&quota[..], &["set"], rest].concat();
     cluster.expect(2, &set(&["app"])).await;
     cluster.expect(2, &set(&["app", "--max-keys", "0"])).await;
-    let all = cluster.expect(2, &set(&["", "--max-keys", "1"])).await;
-    assert!(all.stderr.contains("quota_bytes"), "{all:?}");
+    cluster
+        .expect_stderr(2, &set(&["", "--max-keys", "1"]), "quota_bytes")
+        .await;
     for (name, flags, expected) in [
         ("wide", ["--partitioning", "hash(4)"], "hash(4)"),
         ("loose", ["--mode", "eventual"], "no log"),
@@ -153,45 +154,25 @@ async fn check_invalid_quotas(cluster: &Cluster) {
         let create = [&["keyspace", "create", name][..], &flags].concat();
         cluster.expect(0, &create).await;
         let set = set(&["app", "--max-keys", "1", "--keyspace", name]);
-        let ran = cluster.expect(2, &set).await;
-        assert!(ran.stderr.contains(expected), "{ran:?}");
+        cluster.expect_stderr(2, &set, expected).await;
     }
-    cluster
-        .expect(3, &["config", "quota", "show", "none"])
-        .await;
-    cluster
-        .expect(3, &["config", "quota", "drop", "none"])
-        .await;
+    cluster.expect(3, "config quota show none").await;
+    cluster.expect(3, "config quota drop none").await;
 }
 
 async fn check_all_write_paths(cluster: &Cluster) {
     for key in ["app/a", "app/b", "other"] {
         cluster.expect(0, &["put", key, "12345"]).await;
     }
-    let set = [
-        "config",
-        "quota",
-        "set",
-        "app",
-        "--max-keys",
-        "3",
-        "--max-bytes",
-        "40",
-        "-o",
-        "json",
-    ];
-    let shown = cluster.expect(0, &set).await.json();
+    let set = "config quota set app --max-keys 3 --max-bytes 40 -o json";
+    let shown = cluster.expect(0, set).await.json();
     assert_eq!((&shown["keys"], &shown["bytes"]), (&2.into(), &20.into()));
     // Once the command returns, the quota is enforced on every node.
-    let rejection = cluster
-        .expect(1, &["put", "app/c", "1234567890123456"])
-        .await;
+    let rejection = cluster.expect(1, "put app/c 1234567890123456").await;
     for expected in ["`app/`", "20 of 40 bytes, 41 with this write", "quota set"] {
         assert!(rejection.stderr.contains(expected), "{rejection:?}");
     }
-    cluster
-        .expect(0, &["put", "app/c", "123456789012345"])
-        .await;
+    cluster.expect(0, "put app/c 123456789012345").await;
     let client = cluster.client();
     let options = WriteOptions::default;
     let rejection = expect_quota_exceeded(&client.put("app/d", "").await.unwrap_err());
@@ -225,8 +206,8 @@ async fn check_all_write_paths(cluster: &Cluster) {
     client.put("app/a", "54321").await.unwrap();
     client.delete("app/a").await.unwrap();
     client.put("app/e", "").await.unwrap();
-    let drop = ["config", "quota", "drop", "app"];
-    cluster.expect(0, &drop).await;
+    let drop = "config quota drop app";
+    cluster.expect(0, drop).await;
     client
         .put("app/f", "as long as it likes to be")
         .await
@@ -277,8 +258,8 @@ async fn check_concurrent_writers(cluster: &mut Cluster) {
     client.delete("race/0-0").await.unwrap();
     cluster.node(leader).start();
     cluster.ready().await;
-    let shown = ["config", "quota", "show", "race", "-o", "json"];
-    let shown = cluster.expect(0, &shown).await.json();
+    let shown = "config quota show race -o json";
+    let shown = cluster.expect(0, shown).await.json();
     let stored = count(cluster, "race/").await;
     assert_eq!(shown["keys"], stored, "{shown}");
 }

@@ -12,9 +12,9 @@ const SCHEMA: &str = r#"{"type":"object","required":["port"],
 async fn schema_is_enforced_on_all_write_paths() {
     let cluster = Cluster::start(3).await;
     let (good, bad) = (r#"{"port":80}"#, r#"{"port":"eighty"}"#);
-    cluster.expect(0, &["put", "app/old", "whatever"]).await;
-    let set = ["config", "schema", "set", "app", "-"];
-    let ran = cluster.run_with_stdin(&set, SCHEMA.as_bytes()).await;
+    cluster.expect(0, "put app/old whatever").await;
+    let set = "config schema set app -";
+    let ran = cluster.run_with_stdin(set, SCHEMA.as_bytes()).await;
     assert_eq!(ran.code, 0, "{ran:?}");
     // Each node loads the schema from the catalog.
     for endpoint in cluster.endpoints() {
@@ -25,19 +25,18 @@ async fn schema_is_enforced_on_all_write_paths() {
         .await;
     }
     cluster.expect(0, &["put", "app/a", good]).await;
-    let refused = cluster.expect(2, &["put", "app/a", bad]).await;
-    assert!(
-        refused.stderr.contains("/port: \"eighty\" is not of type"),
-        "{refused:?}"
-    );
+    cluster
+        .expect_stderr(
+            2,
+            &["put", "app/a", bad],
+            "/port: \"eighty\" is not of type",
+        )
+        .await;
     cluster
         .expect(2, &["put", "app/a", bad, "--level", "eventual:one"])
         .await;
     cluster.expect(0, &["put", "other", bad]).await;
-    assert_eq!(
-        cluster.expect(0, &["get", "app/old"]).await.text(),
-        "whatever"
-    );
+    assert_eq!(cluster.expect(0, "get app/old").await.text(), "whatever");
 
     let client = cluster.client();
     let options = WriteOptions::default;
@@ -68,22 +67,16 @@ async fn schema_is_enforced_on_all_write_paths() {
         assert!(client.get(key).await.unwrap().entry.is_none(), "{key}");
     }
 
-    let invalid_schema = cluster.run_with_stdin(&set, br#"{"type":"colour"}"#).await;
+    let invalid_schema = cluster.run_with_stdin(set, br#"{"type":"colour"}"#).await;
     assert_eq!(invalid_schema.code, 2, "{invalid_schema:?}");
     assert!(
         invalid_schema.stderr.contains("/type"),
         "{invalid_schema:?}"
     );
-    let shown = cluster
-        .expect(0, &["config", "schema", "show", "--output", "json"])
-        .await;
+    let shown = cluster.expect(0, "config schema show --output json").await;
     assert_eq!(shown.json()["schema"]["required"][0], "port");
-    cluster
-        .expect(0, &["config", "schema", "drop", "app/"])
-        .await;
-    cluster
-        .expect(3, &["config", "schema", "drop", "app/"])
-        .await;
+    cluster.expect(0, "config schema drop app/").await;
+    cluster.expect(3, "config schema drop app/").await;
     wait_until("the schema to be gone", READY_TIMEOUT, async || {
         client.put("app/a", bad).await.is_ok()
     })

@@ -146,12 +146,12 @@ async fn invalid_files_keep_previous_certificates_in_use() {
     cluster
         .wait_for_log(1, "node.crt is truncated: it ends in the middle")
         .await;
-    cluster.expect(0, &["put", "k", "v"]).await;
+    cluster.expect(0, "put k v").await;
     fs::write(&path, &original).unwrap();
     cluster.node(1).signal("HUP");
     cluster.wait_for_log(1, "certificates are unchanged").await;
 
-    let metrics = cluster.expect(0, &["metrics", "--output", "json"]).await;
+    let metrics = cluster.expect(0, "metrics --output json").await;
     let values = &metrics.json()["metrics"];
     for file in ["ca.crt", "node.crt"] {
         let name = format!("quorate_certificate_expiry_timestamp_seconds{{file=\"{file}\"}}");
@@ -256,7 +256,7 @@ async fn expired_certificate_is_reported() {
     authority.cert("create-node 127.0.0.1 --valid-for 6s --overwrite");
     let cluster = Cluster::start_secure(1, |id, dir| authority.install_certs(id, dir)).await;
     wait_until("the certificate to expire", READY_TIMEOUT, async || {
-        let ran = cluster.run(&["get", "ready", "--timeout", "500ms"]).await;
+        let ran = cluster.run("get ready --timeout 500ms").await;
         let text = "the certificate of 127.0.0.1 has expired, at";
         ran.code == 5 && ran.stderr.contains(text) && ran.stderr.contains("create-node")
     })
@@ -317,7 +317,7 @@ async fn malformed_and_incomplete_handshakes_are_closed_with_bounded_memory() {
         let _ = socket.write_all(&bytes).await;
         sockets.push(socket);
     }
-    cluster.expect(0, &["put", "k", "v"]).await;
+    cluster.expect(0, "put k v").await;
     let after = cluster.node(1).resident_kib();
     assert!(after < before + (100 << 10), "{before} to {after} KiB");
     for mut socket in sockets {

@@ -11,8 +11,8 @@ const WRITES_TIMEOUT: Duration = Duration::from_secs(20);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn split_under_load_survives_restarts() {
     let mut cluster = Cluster::start(3).await;
-    let create = ["keyspace", "create", "orders", "--mode", "strong"];
-    cluster.expect(0, &create).await;
+    let create = "keyspace create orders --mode strong";
+    cluster.expect(0, create).await;
     let client = || cluster.client().keyspace("orders").unwrap();
     let load = Load::start(vec![client(), client()], "load/");
     load.wait_for_writes("writes", WRITES, WRITES_TIMEOUT).await;
@@ -54,28 +54,18 @@ async fn split_under_load_survives_restarts() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsupported_splits_report_the_reason() {
     let cluster = Cluster::start(1).await;
-    let eventual = ["keyspace", "create", "e", "--mode", "eventual"];
-    cluster.expect(0, &eventual).await;
-    let split = ["range", "split", "m", "--keyspace", "e"];
-    cluster.expect(0, &split).await;
-    let refused = cluster
-        .expect(2, &["range", "merge", "m", "--keyspace", "e"])
+    let eventual = "keyspace create e --mode eventual";
+    cluster.expect(0, eventual).await;
+    let split = "range split m --keyspace e";
+    cluster.expect(0, split).await;
+    cluster
+        .expect_stderr(2, "range merge m --keyspace e", "mode eventual")
         .await;
-    assert!(refused.stderr.contains("mode eventual"), "{refused:?}");
-    cluster.expect(0, &["range", "split", "m"]).await;
-    cluster.expect(0, &["range", "merge", "m"]).await;
-    let hashed = [
-        "keyspace",
-        "create",
-        "h",
-        "--mode",
-        "strong",
-        "--partitioning",
-        "hash(4)",
-    ];
-    cluster.expect(0, &hashed).await;
-    let refused = cluster
-        .expect(2, &["range", "split", "m", "--keyspace", "h"])
+    cluster.expect(0, "range split m").await;
+    cluster.expect(0, "range merge m").await;
+    let hashed = "keyspace create h --mode strong --partitioning hash(4)";
+    cluster.expect(0, hashed).await;
+    cluster
+        .expect_stderr(2, "range split m --keyspace h", "hash-partitioned")
         .await;
-    assert!(refused.stderr.contains("hash-partitioned"), "{refused:?}");
 }

@@ -48,7 +48,7 @@ fn listing(dir: &Path) -> Vec<(String, u64)> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn foreign_dir_or_busy_port_is_rejected() {
     let mut cluster = Cluster::start(1).await;
-    cluster.expect(0, &["put", "k", "v"]).await;
+    cluster.expect(0, "put k v").await;
     let dir = cluster.node(1).dir.clone();
     let in_use = expect_startup_failure(&arguments(1, &dir, "test")).await;
     assert!(in_use.stderr.contains("in use"), "{in_use:?}");
@@ -73,7 +73,7 @@ async fn foreign_dir_or_busy_port_is_rejected() {
 
     cluster.node(1).start();
     cluster.ready().await;
-    assert_eq!(cluster.expect(0, &["get", "k"]).await.text(), "v");
+    assert_eq!(cluster.expect(0, "get k").await.text(), "v");
 }
 
 /// Regression test: the exit code was 1, indistinguishable from a port that is in use.

@@ -254,7 +254,7 @@ async fn watches_that_are_never_read_cost_bounded_memory() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_command_prints_events_as_they_come() {
     let mut cluster = Cluster::start(3).await;
-    let mut command = cluster.command(&["watch", "c/", "--output", "json", "--previous"]);
+    let mut command = cluster.command("watch c/ --output json --previous");
     command.stdout(Stdio::piped()).stdin(Stdio::null());
     let mut child = command.spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();

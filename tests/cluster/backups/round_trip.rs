@@ -171,10 +171,10 @@ fn clients(cluster: &Cluster) -> [Client; KINDS.len()] {
 async fn populate(cluster: &Cluster, dir: &str, split_keys: &[&str], rng: &mut SeededRng) {
     for ((name, extra_args), client) in KINDS.into_iter().zip(clients(cluster)) {
         let (mode, policy) = mode_and_policy(name);
-        cluster.expect(0,
-            &format!("keyspace create {name} --mode {mode} --conflict {policy} --timeout 60s {extra_args}"),
-        )
-        .await;
+        let create = format!(
+            "keyspace create {name} --mode {mode} --conflict {policy} --timeout 60s {extra_args}"
+        );
+        cluster.expect(0, &create).await;
         for id in LEASES.into_iter().filter(|_| mode != "eventual") {
             client.grant_lease(HOUR, Some(id)).await.unwrap();
         }

@@ -56,7 +56,7 @@ async fn salvage_combines_data_from_all_surviving_dirs() {
         cluster.node(id).kill();
     }
 
-    let before = [&one, &two].map(|dir| read_tree(dir));
+    let before = [&one, &two].map(read_tree);
     let report_one = cluster
         .expect(0, &format!("salvage {one} --to {to}-1 --nodes 1"))
         .await
@@ -73,7 +73,7 @@ async fn salvage_combines_data_from_all_surviving_dirs() {
         report_two.contains("only node 3 had") && !report_two.contains("writes after"),
         "{report_two}"
     );
-    assert!(before == [&one, &two].map(|dir| read_tree(dir)));
+    assert!(before == [&one, &two].map(read_tree));
     cluster.expect(4, &format!("salvage {one} --to {to}")).await;
 
     for id in cluster.ids() {

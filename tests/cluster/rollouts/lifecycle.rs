@@ -69,10 +69,10 @@ async fn bad_version_is_rolled_back_and_good_version_is_applied() {
 async fn staged_values_are_validated_hidden_and_withdrawn() {
     let cluster = Cluster::start(1).await;
     let fleet = Fleet::start(&cluster, 1).await;
-    let schema = ["config", "schema", "set", "app/ports", "-"];
+    let schema = "config schema set app/ports -";
     assert_eq!(
         cluster
-            .run_with_stdin(&schema, br#"{"type":"integer"}"#)
+            .run_with_stdin(schema, br#"{"type":"integer"}"#)
             .await
             .code,
         0

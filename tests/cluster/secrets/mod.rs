@@ -114,7 +114,7 @@ async fn a_secret_is_in_no_data_directory_backup_or_log() {
     let schema = br#"{"maxLength": 20}"#;
     assert_eq!(
         cluster
-            .run_with_stdin(&["config", "schema", "set", "vault", "-"], schema)
+            .run_with_stdin("config schema set vault -", schema)
             .await
             .code,
         0

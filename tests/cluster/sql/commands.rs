@@ -51,11 +51,10 @@ async fn invalid_queries_are_rejected_with_specific_errors() {
         assert!(ran.stderr.contains(expected), "{query}: {ran:?}");
     }
     assert!(!file.exists());
-    cluster.expect(2, &["scan", "--output", "csv"]).await;
-    let exposed = cluster
-        .expect(2, &["sql", "--listen", "0.0.0.0:5432"])
+    cluster.expect(2, "scan --output csv").await;
+    cluster
+        .expect_stderr(2, "sql --listen 0.0.0.0:5432", "no TLS")
         .await;
-    assert!(exposed.stderr.contains("no TLS"), "{exposed:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -70,10 +69,13 @@ async fn sort_spills_to_disk_and_query_over_memory_limit_is_aborted() {
     assert_eq!(sorted.json(), json!({"n": 2000}));
     let oversized_query =
         format!("{NUMBERS} SELECT length(group_concat(hex(zeroblob(25000)))) FROM n");
-    let aborted = cluster
-        .expect(1, &["sql", LOW_MEMORY_FLAG, &oversized_query])
+    cluster
+        .expect_stderr(
+            1,
+            &["sql", LOW_MEMORY_FLAG, &oversized_query],
+            "--memory-max-bytes",
+        )
         .await;
-    assert!(aborted.stderr.contains("--memory-max-bytes"), "{aborted:?}");
     cluster.expect(0, "put goes on").await;
 }
 
@@ -90,7 +92,7 @@ async fn script_is_read_in_utf8_and_utf16() {
         format!("\u{feff}{script}").into_bytes(),
         wide,
     ] {
-        let ran = cluster.run_with_stdin(&["sql", "-o", "csv"], &saved).await;
+        let ran = cluster.run_with_stdin("sql -o csv", &saved).await;
         assert_eq!(ran.text(), "e\né", "{ran:?}");
     }
 }

@@ -140,10 +140,9 @@ async fn an_imported_record_is_found_by_its_stored_spelling() {
             .await;
         assert_eq!(found.text(), "007", "{on}");
     }
-    let range = cluster
-        .expect(0, &["query", "--index=whole", "--to=B"])
+    cluster
+        .expect_stderr(0, "query --index=whole --to=B", "capital letters")
         .await;
-    assert!(range.stderr.contains("capital letters"), "{range:?}");
     let cases = [("SELECT id FROM default WHERE whole = 'Ada@x'", "007")];
     check(&mut session(&cluster.client()), &cases).await;
 }
