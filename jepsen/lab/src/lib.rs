@@ -6,6 +6,7 @@
 //! checkers are in `quorate-jepsen`, which does not depend on this crate.
 
 mod adapter_check;
+#[path = "../../workloads/src/caller.rs"]
 mod caller;
 mod certificates;
 mod check;
@@ -25,6 +26,7 @@ mod page;
 mod plan;
 pub mod ports;
 pub mod process;
+#[path = "../../workloads/src/random.rs"]
 mod random;
 mod receipts;
 mod record;

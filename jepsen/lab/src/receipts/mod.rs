@@ -3,6 +3,7 @@
 //! `claims` compares a receipt with its request. `staleness` compares its staleness bound with the
 //! writes that the lab saw acknowledged, on the lab's own clock.
 
+#[path = "../../../workloads/src/claims.rs"]
 mod claims;
 mod staleness;
 #[cfg(test)]

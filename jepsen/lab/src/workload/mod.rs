@@ -4,25 +4,43 @@
 //! recovery ([`Workload::finish`]). Values are unique within a run. Keys are replaced regularly, so
 //! that each key's history stays short.
 
+#[path = "../../../workloads/src/append.rs"]
 mod append;
+#[path = "../../../workloads/src/bank.rs"]
 mod bank;
+#[path = "../../../workloads/src/batch.rs"]
 mod batch;
+#[path = "../../../workloads/src/bounded.rs"]
 mod bounded;
+#[path = "../../../workloads/src/counter.rs"]
 mod counter;
+#[path = "../../../workloads/src/expiring.rs"]
 mod expiring;
+#[path = "../../../workloads/src/fence.rs"]
 mod fence;
 mod foreign;
+#[path = "../../../workloads/src/index.rs"]
 mod index;
+#[path = "../../../workloads/src/keys.rs"]
 mod keys;
+#[path = "../../../workloads/src/ladders.rs"]
 mod ladders;
+#[path = "../../../workloads/src/lease_lock.rs"]
 mod lease_lock;
 mod levels;
+#[path = "../../../workloads/src/lock.rs"]
 mod lock;
+#[path = "../../../workloads/src/mixed.rs"]
 mod mixed;
+#[path = "../../../workloads/src/register.rs"]
 mod register;
+#[path = "../../../workloads/src/sessions.rs"]
 mod sessions;
+#[path = "../../../workloads/src/set.rs"]
 mod set;
+#[path = "../../../workloads/src/siblings.rs"]
 mod siblings;
+#[path = "../../../workloads/src/watch.rs"]
 mod watch;
 
 use std::str::FromStr;
