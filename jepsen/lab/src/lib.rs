@@ -1,13 +1,11 @@
 //! The lab: runs a cluster of real server processes, injects faults, records the clients' calls, and
 //! checks the history.
 //!
-//! [`run`] executes one [`Plan`], from starting the nodes to writing the report. A workload defines the
-//! clients' operations, a nemesis injects faults, and [`hosts`] provide the nodes' network. The
-//! checkers are in `quorate-jepsen`, which does not depend on this crate.
+//! [`run`] executes one [`Plan`], from starting the nodes to writing the report. A workload of
+//! `quorate-workloads` defines the clients' operations, a nemesis injects faults, and [`hosts`] provide the nodes'
+//! network. The checkers are in `quorate-jepsen`, which does not depend on this crate.
 
 mod adapter_check;
-#[path = "../../workloads/src/caller.rs"]
-mod caller;
 mod certificates;
 mod check;
 mod cluster;
@@ -17,6 +15,7 @@ mod disk;
 mod error;
 mod evidence;
 mod foreign;
+mod harness;
 pub mod hosts;
 mod logs;
 pub mod matrix;
@@ -26,8 +25,6 @@ mod page;
 mod plan;
 pub mod ports;
 pub mod process;
-#[path = "../../workloads/src/random.rs"]
-mod random;
 mod receipts;
 mod record;
 mod recovery;

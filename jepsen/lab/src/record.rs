@@ -10,25 +10,15 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use quorate_workloads::{CallOutcome, Event};
 use serde_json::{Value as Json, json};
 
 use crate::error::LabError;
 
 /// The width of the time slices in which calls are counted.
 pub(crate) const SLICE: Duration = Duration::from_millis(250);
-
-/// How a call ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CallOutcome {
-    /// It took effect.
-    Ok,
-    /// It had no effect because a condition failed. This counts as a response.
-    Refused,
-    /// It had no effect because it was not served.
-    Failed,
-    /// The outcome is unknown.
-    Unknown,
-}
+/// Maximum violations to record; more would be redundant.
+const VIOLATIONS_MAX: usize = 20;
 
 /// Call counts by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -68,22 +58,13 @@ struct HistoryLog {
     counts: Counts,
     slices: Vec<Counts>,
     problems: BTreeMap<String, u64>,
+    violations: Vec<String>,
 }
 
 /// A history that is being written.
 pub(crate) struct Recorder {
     begin: Instant,
     log: Mutex<HistoryLog>,
-}
-
-/// An event's fields other than its type.
-pub(crate) struct Event<'a> {
-    pub(crate) process: Json,
-    /// The node that the client called, if it calls only one.
-    pub(crate) node: Option<usize>,
-    pub(crate) f: &'a str,
-    pub(crate) key: Option<i64>,
-    pub(crate) value: &'a Json,
 }
 
 impl Recorder {
@@ -100,6 +81,7 @@ impl Recorder {
                 counts: Counts::default(),
                 slices: Vec::new(),
                 problems: BTreeMap::new(),
+                violations: Vec::new(),
             }),
         })
     }
@@ -110,18 +92,13 @@ impl Recorder {
     }
 
     pub(crate) fn invoke(&self, line: &Event<'_>) {
-        self.write(&mut self.log(), "invoke", line);
+        self.write(&mut self.log(), |index| line.to_json(index, "invoke"));
     }
 
     /// Records a completion, with the error if the call was not served.
     pub(crate) fn end(&self, line: &Event<'_>, end: CallOutcome, problem: Option<&str>) {
-        let kind = match end {
-            CallOutcome::Ok => "ok",
-            CallOutcome::Refused | CallOutcome::Failed => "fail",
-            CallOutcome::Unknown => "info",
-        };
         let mut log = self.log();
-        self.write(&mut log, kind, line);
+        self.write(&mut log, |index| line.to_json(index, end.event_type()));
         log.counts.add(end);
         let slice = self.begin.elapsed().as_millis() / SLICE.as_millis();
         let slice = usize::try_from(slice).expect("runs take hours at most");
@@ -136,32 +113,13 @@ impl Recorder {
 
     /// Records an event that is not a client call. Checkers ignore it.
     pub(crate) fn annotate(&self, process: &str, f: &str, value: &Json) {
-        let line = Event {
-            process: json!(process),
-            node: None,
-            f,
-            key: None,
-            value,
-        };
-        self.write(&mut self.log(), "info", &line);
+        let event = |index| json!({"index": index, "process": process, "type": "info", "f": f, "value": value});
+        self.write(&mut self.log(), event);
     }
 
-    fn write(&self, log: &mut HistoryLog, kind: &str, line: &Event<'_>) {
-        let nanoseconds = u64::try_from(self.begin.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        let mut event = json!({
-            "index": log.index,
-            "time": nanoseconds,
-            "process": line.process,
-            "type": kind,
-            "f": line.f,
-            "value": line.value,
-        });
-        if let Some(key) = line.key {
-            event["key"] = json!(key);
-        }
-        if let Some(node) = line.node {
-            event["node"] = json!(node);
-        }
+    fn write(&self, log: &mut HistoryLog, event_at: impl FnOnce(u64) -> Json) {
+        let mut event = event_at(log.index);
+        event["time"] = json!(u64::try_from(self.begin.elapsed().as_nanos()).unwrap_or(u64::MAX));
         log.index += 1;
         let mut text = event.to_string();
         text.push('\n');
@@ -173,6 +131,18 @@ impl Recorder {
     fn log(&self) -> MutexGuard<'_, HistoryLog> {
         let log = self.log.lock();
         log.expect("lock is not poisoned")
+    }
+
+    /// Records a violation that the workload detected itself, because the history cannot show it.
+    pub(crate) fn report_violation(&self, violation: String) {
+        let violations = &mut self.log().violations;
+        violations.push(violation);
+        violations.truncate(VIOLATIONS_MAX);
+    }
+
+    /// The violations that the workload reported.
+    pub(crate) fn violations(&self) -> Vec<String> {
+        self.log().violations.clone()
     }
 
     /// Records that a nemesis is about to inject a fault.

@@ -10,26 +10,26 @@ use futures::FutureExt;
 use quorate_client::Upkeep;
 use quorate_proto::v1::Geography;
 use quorate_types::{KeyspaceOptions, Mode, Reason};
+use quorate_workloads::{Caller, Random, Workload};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::caller::{Caller, ConnectionOptions};
 use crate::check::check_history;
 use crate::cluster::Cluster;
 use crate::counterexample::Counterexample;
 use crate::error::{LabError, unless_stopped};
+use crate::harness::LabHarness;
 use crate::logs::CLIENT_LOG;
 use crate::nemesis::{Fault, NemesisContext, finish_upgrade, run_nemesis};
 use crate::page;
 use crate::plan::Plan;
-use crate::random::Random;
 use crate::receipts::{ReceiptChecker, ReceiptReport};
 use crate::record::{Counts, Recorder};
 use crate::recovery::{Recovery, recover};
 use crate::regions::region_survival;
 use crate::results::{Outcome, Results};
 use crate::schedule::ScheduledFault;
-use crate::workload::{KEYSPACE, Workload};
+use crate::workload::{Foreign, KEYSPACE};
 
 const HISTORY: &str = "history.jsonl";
 pub(crate) const RESULTS: &str = "results.json";
@@ -52,7 +52,12 @@ const INTERRUPTED_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, LabError> {
     let begin = Instant::now();
     let options = &plan.options;
-    let workload = options.workload.create(options)?;
+    let native = options.workload.create(options)?;
+    let foreign = options.foreign.clone().map(|store| {
+        let dir = options.dir.clone();
+        Arc::new(Foreign::new(store, options.workload, native.model(), dir))
+    });
+    let workload = foreign.clone().map_or(native, |foreign| foreign);
     let mode = match options.foreign {
         None => Some(options.workload.keyspace(options)?.mode),
         Some(_) => None,
@@ -61,15 +66,20 @@ pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, 
     let history = options.dir.join(HISTORY);
     let stop = stop.shared();
     let cluster = Arc::new(unless_stopped(Cluster::start(&plan), stop.clone()).await?);
-    let data = run_load(
-        &plan,
-        &cluster,
-        workload.clone(),
-        mode,
-        &history,
-        stop.clone(),
-    )
-    .await;
+    let data = async {
+        let prepare = prepare(&plan, &cluster, &*workload, foreign.as_deref());
+        unless_stopped(prepare, stop.clone()).await?;
+        run_load(
+            &plan,
+            &cluster,
+            workload.clone(),
+            mode,
+            &history,
+            stop.clone(),
+        )
+        .await
+    };
+    let data = data.await;
     cluster.close().await;
     let data = data?;
     if let Some(source) = data.recorder.take_error() {
@@ -79,14 +89,14 @@ pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, 
         .faults
         .iter()
         .filter_map(|fault| fault.violation.clone());
-    let violations = fault_violations.chain(workload.breaches());
+    let violations = fault_violations.chain(data.recorder.violations());
     let violations = violations.chain(data.receipts.violations.iter().cloned());
     let violations = violations.chain(data.upgrade_error).collect();
     let stop = stop.then(|()| tokio::time::sleep(INTERRUPTED_CHECK_TIMEOUT));
     let check = check_history(history.clone(), plan.model()?, stop).await?;
     let counterexample = Counterexample::read(&history, &check.report, &data.faults);
     let results = Results {
-        write_audit: workload.write_audit(),
+        write_audit: foreign.map(|it| it.write_audit()).unwrap_or_default(),
         workload_gap: workload.evidence_gap(),
         violations,
         check,
@@ -130,7 +140,6 @@ async fn run_load(
     history: &Path,
     stop: impl Future<Output = ()> + Clone,
 ) -> Result<RunData, LabError> {
-    unless_stopped(prepare(plan, cluster, &*workload), stop.clone()).await?;
     let clock_skew = plan
         .options
         .nemeses
@@ -156,16 +165,16 @@ async fn run_load(
         schedule: Mutex::default(),
         stopped: stopped.clone(),
     });
-    let connection = ConnectionOptions {
+    let harness = LabHarness {
         endpoints: cluster.endpoints(),
         nodes: cluster.ids(),
         receipts: receipts.clone(),
-        keyspace: KEYSPACE.to_owned(),
+        recorder: recorder.clone(),
         retries: workload.retries() || plan.options.retries,
         certs_dir: cluster.certs_dir().map(Path::to_owned),
     };
     let mut callers = JoinSet::new();
-    for caller in create_callers(plan, &connection, &recorder) {
+    for caller in create_callers(plan, &harness) {
         callers.spawn(run_caller(
             caller,
             workload.clone(),
@@ -210,13 +219,13 @@ async fn run_load(
         let recovery = recover(cluster, mode).await;
         // Skip the final reads if replicas have not converged: they would report delayed writes as lost.
         if recovery.is_complete() {
-            let connection = ConnectionOptions {
+            let harness = LabHarness {
                 // A node may have been replaced.
                 endpoints: cluster.endpoints(),
                 nodes: cluster.ids(),
-                ..connection
+                ..harness
             };
-            run_final_reads(plan, &connection, &recorder, &*workload).await;
+            run_final_reads(plan, &harness, &*workload).await;
         }
         Ok(recovery)
     };
@@ -241,8 +250,15 @@ async fn run_load(
     })
 }
 
-async fn prepare(plan: &Plan, cluster: &Cluster, workload: &dyn Workload) -> Result<(), LabError> {
-    if let Some((store, monitor)) = plan.options.foreign.as_ref().zip(cluster.monitor()) {
+async fn prepare(
+    plan: &Plan,
+    cluster: &Cluster,
+    workload: &dyn Workload,
+    foreign: Option<&Foreign>,
+) -> Result<(), LabError> {
+    if let (Some(store), Some(foreign), Some(monitor)) =
+        (&plan.options.foreign, foreign, cluster.monitor())
+    {
         if plan
             .options
             .nemeses
@@ -251,8 +267,8 @@ async fn prepare(plan: &Plan, cluster: &Cluster, workload: &dyn Workload) -> Res
         {
             monitor.require_leader().await?;
         }
-        let prepared = workload
-            .prepare_foreign(&cluster.endpoints(), plan.options.clients)
+        let prepared = foreign
+            .start(cluster.endpoints(), plan.options.clients)
             .await;
         return prepared.map_err(|problem| LabError::Command {
             command: store.manifest.client.clone(),
@@ -310,17 +326,13 @@ pub(crate) async fn create_keyspace(
     Ok(())
 }
 
-fn create_callers(
-    plan: &Plan,
-    connection: &ConnectionOptions,
-    recorder: &Arc<Recorder>,
-) -> Vec<Caller> {
+fn create_callers(plan: &Plan, harness: &LabHarness) -> Vec<Caller> {
     let count = plan.options.clients;
     let caller = |number| {
         let random = Random::new(plan.options.seed, 1 + number as u64);
         // Reserve one process ID per node for the final reads.
-        let stride = count + connection.endpoints.len() + plan.spares();
-        Caller::new(number, stride, connection.clone(), random, recorder.clone())
+        let stride = count + harness.endpoints.len() + plan.spares();
+        Caller::new(number, stride, Arc::new(harness.clone()), random)
     };
     (0..count).map(caller).collect()
 }
@@ -349,13 +361,8 @@ async fn run_caller(
 }
 
 /// Runs the final reads after recovery, with one new caller per node.
-async fn run_final_reads(
-    plan: &Plan,
-    connection: &ConnectionOptions,
-    recorder: &Arc<Recorder>,
-    workload: &dyn Workload,
-) {
-    let (clients, nodes) = (plan.options.clients, connection.endpoints.len());
+async fn run_final_reads(plan: &Plan, harness: &LabHarness, workload: &dyn Workload) {
+    let (clients, nodes) = (plan.options.clients, harness.endpoints.len());
     let reading = (0..nodes).map(async |index| {
         // This caller uses a reserved process ID and connects only to its own node.
         // A third-party client is always given all endpoints.
@@ -363,17 +370,17 @@ async fn run_final_reads(
             None => index..index + 1,
             Some(_) => 0..nodes,
         };
-        let connection = ConnectionOptions {
-            endpoints: connection.endpoints[known.clone()].to_vec(),
-            nodes: connection.nodes[known.clone()].to_vec(),
+        let harness = LabHarness {
+            endpoints: harness.endpoints[known.clone()].to_vec(),
+            nodes: harness.nodes[known.clone()].to_vec(),
             retries: true,
-            ..connection.clone()
+            ..harness.clone()
         };
         let random = Random::new(plan.options.seed, 10_000 + index as u64);
         let number = clients + index;
         let stride = clients + plan.options.nodes + plan.spares();
-        let mut caller = Caller::new(number, stride, connection, random, recorder.clone())
-            .with_home(index - known.start);
+        let mut caller = Caller::new(number, stride, Arc::new(harness), random);
+        caller.home = Some(index - known.start);
         workload.finish(&mut caller).await;
     });
     futures::future::join_all(reading).await;

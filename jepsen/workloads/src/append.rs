@@ -6,34 +6,25 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use quorate_client::{Client, ClientError, Entry, Expect, Operation, Txn, WriteOptions};
 use quorate_jepsen::{Model, Options};
+use quorate_types::Level;
 use serde_json::{Value as Json, json};
 
-use super::Workload;
-use super::keys::{Keys, name};
-use crate::caller::{Caller, Invocation, Response};
-use crate::random::Random;
+use crate::requests::{list, problem, write_with_any_id};
+use crate::{Caller, Keys, Random, Response, Workload, name};
 
 const RANDOM_NODE_PERCENT: usize = 15;
 /// Maximum steps in a transaction.
 const STEPS_MAX: usize = 4;
 
-/// The `append` workload.
-pub(super) struct Append {
-    keys: Keys,
-}
-
-impl Default for Append {
-    fn default() -> Self {
-        Self {
-            keys: Keys::new(5, 120),
-        }
-    }
-}
+/// The `append` workload, on these keys.
+pub struct Append(pub Keys);
 
 /// One step of a transaction.
 #[derive(Clone, Copy)]
-pub(super) enum Step {
+pub enum Step {
+    /// Appends a value to a key's list.
     Append(i64, i64),
+    /// Reads a key's list.
     Read(i64),
 }
 
@@ -45,23 +36,18 @@ impl Step {
     }
 }
 
-/// Parses a value as a list.
-fn list(value: &[u8]) -> Vec<i64> {
-    // Report a corrupt value as an element that was never appended.
-    serde_json::from_slice(value).unwrap_or_else(|_| vec![i64::MIN])
-}
-
 /// Reads the keys atomically. Returns each list with the entry that the write's condition compares.
 async fn read_lists(
     client: &Client,
     keys: &[i64],
+    options: WriteOptions,
 ) -> Result<BTreeMap<i64, (Vec<i64>, Option<Entry>)>, ClientError> {
     let gets = keys.iter().map(|key| Operation::get(name(*key)));
     let txn = Txn {
         then: gets.collect(),
         ..Txn::default()
     };
-    let done = client.txn(txn, WriteOptions::default()).await?;
+    let done = client.txn(txn, options).await?;
     let entries = done.results.into_iter().map(|result| {
         let entry = result.entry.filter(|_| result.found);
         let list = entry.as_ref().map(|entry| list(&entry.value));
@@ -75,13 +61,15 @@ async fn transact(
     client: &Client,
     steps: &[Step],
     by_revision: bool,
+    options: WriteOptions,
 ) -> Result<Response<()>, ClientError> {
     let mut keys: Vec<i64> = steps.iter().map(|step| step.key()).collect();
     keys.sort_unstable();
     keys.dedup();
-    let found = match read_lists(client, &keys).await {
+    let found = match read_lists(client, &keys, options.clone()).await {
         Ok(found) => found,
-        Err(error) => return Ok(Response::ReadFailed(error)),
+        // Nothing has been written yet, so this is a definite failure.
+        Err(error) => return Ok(Response::Failed(problem(&error))),
     };
     let mut lists: BTreeMap<i64, Vec<i64>> = found
         .iter()
@@ -115,16 +103,12 @@ async fn transact(
     for (key, value) in changed {
         txn = txn.then(Operation::put(name(key), value));
     }
-    let done = client.txn(txn, WriteOptions::default()).await?;
-    Ok(if done.succeeded {
-        Response::Done(Json::Array(completed), ())
-    } else {
-        Response::Refused
-    })
+    let done = client.txn(txn, options).await?;
+    Ok(Response::done_if(done.succeeded, Json::Array(completed)))
 }
 
 /// The steps of a random transaction.
-pub(super) fn random_steps(keys: &Keys, random: &mut Random) -> Vec<Step> {
+pub fn random_steps(keys: &Keys, random: &mut Random) -> Vec<Step> {
     let count = 1 + random.below(STEPS_MAX);
     let step = |_| {
         let key = keys.key(random);
@@ -138,7 +122,7 @@ pub(super) fn random_steps(keys: &Keys, random: &mut Random) -> Vec<Step> {
 }
 
 /// The transactions of the final reads. They cover retired keys too, whose last appends may have been lost.
-pub(super) fn final_reads(keys: &Keys) -> Vec<Vec<Step>> {
+pub fn final_reads(keys: &Keys) -> Vec<Vec<Step>> {
     const KEYS_PER_READ: usize = 4;
     let used = keys.used();
     used.chunks(KEYS_PER_READ)
@@ -147,7 +131,7 @@ pub(super) fn final_reads(keys: &Keys) -> Vec<Vec<Step>> {
 }
 
 /// The steps as the value of an invocation.
-pub(super) fn invoked(steps: &[Step]) -> Json {
+pub fn invoked(steps: &[Step]) -> Json {
     let steps = steps.iter().map(|step| match step {
         Step::Append(key, value) => json!(["append", key, value]),
         Step::Read(key) => json!(["r", key, null]),
@@ -157,26 +141,21 @@ pub(super) fn invoked(steps: &[Step]) -> Json {
 
 async fn call(caller: &mut Caller, steps: &[Step]) {
     let client = caller.client(RANDOM_NODE_PERCENT);
-    let invocation = Invocation {
-        f: "txn",
-        key: None,
-        value: invoked(steps),
-    };
     let by_revision = caller.random.percent(50);
-    caller
-        .call(invocation, transact(&client, steps, by_revision))
-        .await;
+    let options = write_with_any_id(caller, Level::Linearizable);
+    let txn = transact(&client, steps, by_revision, options);
+    caller.call("txn", None, invoked(steps), txn).await;
 }
 
 #[async_trait]
 impl Workload for Append {
     async fn step(&self, caller: &mut Caller) {
-        let steps = random_steps(&self.keys, &mut caller.random);
+        let steps = random_steps(&self.0, &mut caller.random);
         call(caller, &steps).await;
     }
 
     async fn finish(&self, caller: &mut Caller) {
-        for steps in final_reads(&self.keys) {
+        for steps in final_reads(&self.0) {
             call(caller, &steps).await;
         }
     }

@@ -1,30 +1,32 @@
 //! Bank accounts: transfers that are conditional on both balances being unchanged, and atomic reads of
 //! all accounts. The total must stay constant.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use quorate_client::{Client, ClientError, Expect, Operation, Txn, WriteOptions};
 use quorate_jepsen::{Model, Options};
 use serde::Serialize;
 use serde_json::{Map, Value as Json, json};
 
-use super::Workload;
-use crate::caller::{Caller, Invocation, Response, number};
-use crate::cluster::POLL_INTERVAL;
-use crate::random::Random;
+use crate::{Caller, Random, Response, Workload, number, problem};
 
 const RANDOM_NODE_PERCENT: usize = 15;
-pub(super) const ACCOUNTS_MIN: usize = 5;
+/// The number of accounts, unless the keyspace has many ranges.
+pub const ACCOUNTS_MIN: usize = 5;
 /// Maximum polls for an initial split to complete.
 const POLLS_MAX: usize = 100;
-pub(super) const INITIAL_BALANCE: i64 = 100;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The balance of each account before the first transfer.
+pub const INITIAL_BALANCE: i64 = 100;
 const AMOUNT_MAX: usize = 20;
 
 /// The `bank` workload.
-pub(super) struct Bank {
+pub struct Bank {
     /// The number of ranges that the keyspace is split into at the start.
-    pub(super) ranges: usize,
+    pub ranges: usize,
     /// If false, each account is updated separately, as it would be without cross-range locks.
-    pub(super) is_atomic: bool,
+    pub is_atomic: bool,
 }
 
 impl Bank {
@@ -34,27 +36,22 @@ impl Bank {
 
     async fn read(&self, caller: &mut Caller) {
         let client = caller.client(RANDOM_NODE_PERCENT);
-        let invocation = Invocation {
-            f: "read",
-            key: None,
-            value: Json::Null,
-        };
-        caller
-            .call(invocation, balances(&client, self.accounts()))
-            .await;
+        let read = balances(&client, self.accounts());
+        caller.call("read", None, Json::Null, read).await;
     }
 }
 
 /// A transfer between two different accounts.
 #[derive(Serialize)]
-pub(super) struct Transfer {
+pub struct Transfer {
     from: usize,
     to: usize,
     amount: i64,
 }
 
 impl Transfer {
-    pub(super) fn random(accounts: usize, random: &mut Random) -> Self {
+    /// Chooses two of `accounts` accounts, and an amount.
+    pub fn random(accounts: usize, random: &mut Random) -> Self {
         let from = random.below(accounts);
         Self {
             from,
@@ -97,7 +94,7 @@ async fn transfer(
         .then(Operation::get(account(to)));
     let done = match client.txn(read, WriteOptions::default()).await {
         Ok(done) => done,
-        Err(error) => return Ok(Response::ReadFailed(error)),
+        Err(error) => return Ok(Response::Failed(problem(&error))),
     };
     let values: Vec<_> = done
         .results
@@ -131,11 +128,7 @@ async fn transfer(
         client.txn(credit, WriteOptions::default()).await?;
     }
     let done = client.txn(txn, WriteOptions::default()).await?;
-    Ok(if done.succeeded {
-        Response::Done(value, ())
-    } else {
-        Response::Refused
-    })
+    Ok(Response::done_if(done.succeeded, value))
 }
 
 #[async_trait]
@@ -169,17 +162,8 @@ impl Workload for Bank {
         let client = caller.client(RANDOM_NODE_PERCENT);
         let planned = Transfer::random(self.accounts(), &mut caller.random);
         let value = json!(planned);
-        let invocation = Invocation {
-            f: "transfer",
-            key: None,
-            value: value.clone(),
-        };
-        caller
-            .call(
-                invocation,
-                transfer(&client, planned, value, self.is_atomic),
-            )
-            .await;
+        let transfer = transfer(&client, planned, value.clone(), self.is_atomic);
+        caller.call("transfer", None, value, transfer).await;
     }
 
     async fn finish(&self, caller: &mut Caller) {

@@ -4,49 +4,42 @@
 use async_trait::async_trait;
 use quorate_client::{Client, ClientError, Operation};
 use quorate_jepsen::{Model, Options};
+use quorate_types::{Effect, Level, Reason};
 use serde_json::{Value as Json, json};
 
-use super::Workload;
-use super::keys::{Keys, name};
-use crate::caller::{Caller, Invocation, Response, number};
+use crate::requests::{number, problem, write_at};
+use crate::{Caller, Keys, Response, Workload, name};
 
 const RANDOM_NODE_PERCENT: usize = 15;
 /// Maximum keys in a batch.
 const KEYS_MAX: usize = 3;
 
-/// The `batch` workload.
-pub(super) struct Batch {
-    keys: Keys,
-}
+/// The `batch` workload, on these keys.
+pub struct Batch(pub Keys);
 
-impl Default for Batch {
-    fn default() -> Self {
-        Self {
-            keys: Keys::new(4, 80),
-        }
-    }
-}
-
-/// Reads each key and writes its new value, if it has one, in one batch. Records it as a transaction.
+/// Reads each key and writes its new value, if it has one, in one batch.
 async fn run(client: &Client, keys: &[(i64, Option<i64>)]) -> Result<Response<()>, ClientError> {
     let mut operations = Vec::new();
     for (key, value) in keys {
         operations.push(Operation::get(name(*key)));
-        let put = value.map(|value| Operation::put(name(*key), value.to_string()));
-        operations.extend(put);
+        operations.extend(value.map(|value| Operation::put(name(*key), value.to_string())));
     }
-    let mut results = client.batch(operations).await?.results.into_iter();
+    let batch = client.batch_with(operations, write_at(Level::Linearizable));
+    let results = batch.await?.results;
+    // The batch is within one range, so either all of it was rejected or the outcome is unknown. The retry of an
+    // applied batch fails in part if the values that it read have been collected.
+    let is_unknown = |error: &&ClientError| {
+        error.effect() != Effect::None || error.reason() == Some(Reason::RevisionCollected)
+    };
+    let mut errors = results.iter().filter_map(|result| result.as_ref().err());
+    if let Some(error) = errors.find(is_unknown) {
+        return Ok(Response::Unknown(problem(error)));
+    }
+    let mut results = results.into_iter();
     let mut completed = Vec::new();
     for (key, value) in keys {
-        let response = results
-            .next()
-            .transpose()?
-            .and_then(|response| response.entry);
-        completed.push(json!([
-            "r",
-            key,
-            response.map(|entry| number(&entry.value))
-        ]));
+        let entry = results.next().transpose()?.and_then(|got| got.entry);
+        completed.push(json!(["r", key, entry.map(|entry| number(&entry.value))]));
         if value.is_some() {
             results.next().transpose()?;
             completed.push(json!(["w", key, value]));
@@ -55,43 +48,34 @@ async fn run(client: &Client, keys: &[(i64, Option<i64>)]) -> Result<Response<()
     Ok(Response::Done(Json::Array(completed), ()))
 }
 
+/// Runs a batch and records it as a transaction.
+async fn call(caller: &mut Caller, keys: &[(i64, Option<i64>)]) {
+    let client = caller.client(RANDOM_NODE_PERCENT);
+    let mut invoked = Vec::new();
+    for (key, value) in keys {
+        invoked.push(json!(["r", key, null]));
+        invoked.extend(value.map(|value| json!(["w", key, value])));
+    }
+    let batch = run(&client, keys);
+    caller.call("txn", None, invoked.into(), batch).await;
+}
+
 #[async_trait]
 impl Workload for Batch {
     async fn step(&self, caller: &mut Caller) {
-        let client = caller.client(RANDOM_NODE_PERCENT);
         let writes = caller.random.percent(60);
         let count = 2 + caller.random.below(KEYS_MAX - 1);
-        let mut keys: Vec<i64> = (0..count)
-            .map(|_| self.keys.key(&mut caller.random))
-            .collect();
+        let mut keys: Vec<i64> = (0..count).map(|_| self.0.key(&mut caller.random)).collect();
         keys.sort_unstable();
         keys.dedup();
-        let keys: Vec<(i64, Option<i64>)> = keys
-            .into_iter()
-            .map(|key| (key, writes.then(|| self.keys.value())))
-            .collect();
-        let mut invoked = Vec::new();
-        for (key, value) in &keys {
-            invoked.push(json!(["r", key, null]));
-            invoked.extend(value.map(|value| json!(["w", key, value])));
-        }
-        let invocation = Invocation {
-            f: "txn",
-            key: None,
-            value: Json::Array(invoked),
-        };
-        caller.call(invocation, run(&client, &keys)).await;
+        let with_value = |key| (key, writes.then(|| self.0.value()));
+        let keys = Vec::from_iter(keys.into_iter().map(with_value));
+        call(caller, &keys).await;
     }
 
     async fn finish(&self, caller: &mut Caller) {
-        let client = caller.client(0);
-        for key in self.keys.used() {
-            let invocation = Invocation {
-                f: "txn",
-                key: None,
-                value: json!([["r", key, null]]),
-            };
-            caller.call(invocation, run(&client, &[(key, None)])).await;
+        for key in self.0.used() {
+            call(caller, &[(key, None)]).await;
         }
     }
 

@@ -3,49 +3,76 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_client::observer::Exchange;
 use quorate_client::{Request, level_from_wire};
 use quorate_proto::v1;
-use quorate_types::{Copies, KeyspaceOptions, Level, Mode};
+use quorate_types::{Copies, Level};
 
-/// Describes the first claim of `receipt` that contradicts the request or the keyspace.
-pub(super) fn check(
-    exchange: &Exchange<'_>,
+/// The consistency field of a request that has a level.
+pub fn consistency_of(request: &Request) -> Option<&v1::Consistency> {
+    match request {
+        Request::Get(v1::GetRequest { consistency, .. })
+        | Request::Put(v1::PutRequest { consistency, .. })
+        | Request::Delete(v1::DeleteRequest { consistency, .. })
+        | Request::Scan(v1::ScanRequest { consistency, .. })
+        | Request::Query(v1::QueryRequest { consistency, .. })
+        | Request::Aggregate(v1::AggregateRequest { consistency, .. })
+        | Request::Batch(v1::BatchRequest { consistency, .. })
+        | Request::CompareAndSet(v1::CompareAndSetRequest { consistency, .. })
+        | Request::Txn(v1::TxnRequest { consistency, .. })
+        | Request::History(v1::HistoryRequest { consistency, .. })
+        | Request::Update(v1::UpdateRequest { consistency, .. }) => consistency.as_ref(),
+        _ => None,
+    }
+}
+
+/// Checks a receipt against its request's `rungs`, and the keyspace's `default` level and `replication`.
+///
+/// # Errors
+///
+/// The first false claim.
+pub fn check(
+    request: &Request,
+    rungs: &[v1::Rung],
     receipt: &v1::Receipt,
-    keyspace: &KeyspaceOptions,
+    default: Option<Level>,
+    replication: usize,
 ) -> Result<(), String> {
     let delivered = receipt.level.as_ref().and_then(level_from_wire);
     let delivered = delivered.ok_or("no level is reported")?;
-    let rung = receipt.rung as usize;
-    if rung >= exchange.rungs.len().max(1) {
+    let (rung, failures) = (receipt.rung as usize, receipt.failed.len());
+    if rung >= rungs.len().max(1) {
         return Err(format!("the request has no rung {rung}"));
     }
-    let default = (keyspace.mode != Mode::Eventual).then_some(Level::Linearizable);
-    let requested = exchange.rungs.get(rung).map_or(default, level_from_wire);
+    let requested = rungs.get(rung).map_or(default, level_from_wire);
     if let Some(requested) = requested.filter(|requested| *requested != delivered) {
         return Err(format!(
             "{requested} was requested, but {delivered} was delivered"
         ));
     }
-    if rung > 0 && receipt.failed.is_empty() {
-        return Err(format!(
-            "rung {rung} was used, but no earlier failure is reported"
-        ));
+    if failures != rung {
+        return Err(format!("rung {rung} was used after {failures} failures"));
     }
     if let Level::Bounded(age) = delivered {
-        // A scan or query may name an older revision.
-        let unstated = (!matches!(exchange.request, Request::Get(_))).then_some(0);
-        let staleness_ms = receipt
-            .staleness_ms
-            .or(unstated)
-            .ok_or("no staleness is reported")?;
+        // A request that names a revision, which may be older than any bound, need not get a staleness.
+        let needs_staleness = match request {
+            Request::Get(_) => true,
+            Request::Scan(scan) => scan.at_revision == 0,
+            Request::Query(query) => query.at_revision == 0,
+            _ => false,
+        };
+        let staleness_ms = receipt.staleness_ms.or((!needs_staleness).then_some(0));
+        let staleness_ms = staleness_ms.ok_or("no staleness is reported")?;
         if Duration::from_millis(staleness_ms) > age {
             return Err(format!(
                 "a staleness of {staleness_ms} ms exceeds {delivered}"
             ));
         }
     }
-    check_copies(receipt, delivered, usize::from(keyspace.replication))
+    let has_session = consistency_of(request).is_some_and(|it| !it.session_token.is_empty());
+    if has_session && receipt.session_token.is_empty() {
+        return Err("the session's token is missing".to_owned());
+    }
+    check_copies(receipt, delivered, replication)
 }
 
 fn check_copies(receipt: &v1::Receipt, level: Level, replication: usize) -> Result<(), String> {

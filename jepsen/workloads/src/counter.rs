@@ -2,96 +2,52 @@
 //! the final reads after recovery are checked: each acknowledged increment must count once.
 
 use async_trait::async_trait;
-use quorate_client::{Client, ClientError, ReadOptions, TypedValue, WriteOptions};
+use quorate_client::TypedValue;
 use quorate_jepsen::{Model, Options};
-use quorate_types::{Copies, Ladder, Level};
+use quorate_types::Level;
 use serde_json::{Value as Json, json};
 
-use super::Workload;
-use crate::caller::{Caller, Invocation, Response};
+use crate::requests::{ONE, read_at, write_at};
+use crate::{Caller, Response, Workload};
 
 const RANDOM_NODE_PERCENT: usize = 15;
 const KEY: &str = "counter";
-pub(super) const AMOUNT_MAX: usize = 9;
+/// The largest increment.
+pub const AMOUNT_MAX: usize = 9;
 
-/// The `counter` workload.
-pub(super) struct Counter {
-    level: Level,
-}
+/// The `counter` workload, at a linearizable or eventual level.
+pub struct Counter(pub Level);
 
-impl Counter {
-    pub(super) fn new(level: Option<Level>) -> Self {
-        Self {
-            level: level.unwrap_or(Level::Linearizable),
-        }
-    }
-
-    async fn add(&self, caller: &mut Caller) {
-        let client = caller.client(RANDOM_NODE_PERCENT);
-        let amount = 1 + caller.random.below(AMOUNT_MAX) as i64;
-        let invocation = Invocation {
-            f: "add",
-            key: None,
-            value: json!(amount),
+async fn read(caller: &mut Caller, level: Level) {
+    let client = caller.client(RANDOM_NODE_PERCENT);
+    let read = caller.call("read", None, Json::Null, async {
+        let sum = match client.get_with(KEY, read_at(level)).await?.typed {
+            Some(TypedValue::Counter(sum)) => sum,
+            Some(TypedValue::Set(_) | TypedValue::Map(_)) => i64::MIN,
+            None => 0,
         };
-        let options = WriteOptions {
-            ladder: Some(Ladder::from(self.level)),
-            ..WriteOptions::default()
-        };
-        caller
-            .call(invocation, async {
-                client.increment(KEY, amount, options).await?;
-                Ok(Response::Done(json!(amount), ()))
-            })
-            .await;
-    }
-
-    async fn read(&self, caller: &mut Caller, level: Level) {
-        let client = caller.client(RANDOM_NODE_PERCENT);
-        let invocation = Invocation {
-            f: "read",
-            key: None,
-            value: Json::Null,
-        };
-        caller
-            .call(invocation, async {
-                let sum = sum(&client, level).await?;
-                Ok(Response::Done(json!(sum), ()))
-            })
-            .await;
-    }
-}
-
-async fn sum(client: &Client, level: Level) -> Result<i64, ClientError> {
-    let options = ReadOptions {
-        ladder: Some(Ladder::from(level)),
-        ..ReadOptions::default()
-    };
-    let response = client.get_with(KEY, options).await?;
-    Ok(match response.typed {
-        Some(TypedValue::Counter(sum)) => sum,
-        Some(TypedValue::Set(_) | TypedValue::Map(_)) => i64::MIN,
-        None => 0,
-    })
+        Ok(Response::Done(json!(sum), ()))
+    });
+    read.await;
 }
 
 #[async_trait]
 impl Workload for Counter {
     async fn step(&self, caller: &mut Caller) {
-        if self.level == Level::Linearizable && caller.random.percent(40) {
-            self.read(caller, self.level).await;
-        } else {
-            self.add(caller).await;
+        if self.0 == Level::Linearizable && caller.random.percent(40) {
+            return read(caller, self.0).await;
         }
+        let client = caller.client(RANDOM_NODE_PERCENT);
+        let amount = 1 + caller.random.below(AMOUNT_MAX) as i64;
+        let add = caller.call("add", None, json!(amount), async {
+            client.increment(KEY, amount, write_at(self.0)).await?;
+            Ok(Response::Done(json!(amount), ()))
+        });
+        add.await;
     }
 
     async fn finish(&self, caller: &mut Caller) {
-        let level = if self.level.is_eventual() {
-            Level::eventual(Copies::One)
-        } else {
-            self.level
-        };
-        self.read(caller, level).await;
+        read(caller, if self.0.is_eventual() { ONE } else { self.0 }).await;
     }
 
     fn model(&self) -> (Model, Options) {

@@ -1,136 +1,154 @@
 //! Writes keys and reads them through an index on their values.
 //!
-//! At `linearizable` the keys are registers, and at each level with snapshots the index must match a
-//! scan of the same snapshot. At an eventual level the keys have siblings: the final reads use the
-//! index, and a quorum query must not find a value that a quorum write has replaced.
+//! At each level with snapshots the index must match a scan of the same snapshot, and so it must at every node
+//! after recovery. Where keys have siblings, a quorum query must not find a value that a quorum write has replaced.
 
-use std::sync::Mutex;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use futures::TryStreamExt;
-use quorate_client::{
-    Client, ClientError, Entry, IndexOptions, QueryOptions, ReadOptions, ScanOptions, WriteOptions,
-};
+use quorate_client::{Client, ClientError, Entry, IndexOptions, QueryOptions};
 use quorate_jepsen::{Model, Options};
+use quorate_proto::v1::index::State;
 use quorate_types::query::Term;
-use quorate_types::{Ack, Copies, Ladder, Level};
+use quorate_types::{Level, Revision};
 use serde_json::{Value as Json, json};
+use tokio::time::{Instant, sleep};
 
-use super::keys::{Keys, name};
-use super::{KEYSPACE, Workload, for_reads, siblings};
-use crate::caller::{Caller, Invocation, Response, number};
+use crate::mixed::Mixed;
+use crate::register::Register;
+use crate::requests::{ONE, QUORUM, number, read_at};
+use crate::siblings::{self, RANDOM_NODE_PERCENT, Siblings};
+use crate::{Caller, Harness, Keys, Response, Workload, name};
 
 const INDEX: &str = "by-value";
-const RANDOM_NODE_PERCENT: usize = 30;
-const SNAPSHOT_LEVELS: [&str; 3] = ["linearizable", "bounded:1s", "stale"];
-/// A strict quorum, so that any two quorums intersect.
-const QUORUM: Level = Level::Eventual {
-    copies: Copies::Quorum,
-    strict: true,
-    ack: Ack::Disk,
-};
-const VIOLATIONS_MAX: usize = 10;
-/// A run with fewer completed comparisons is inconclusive.
+/// Rows per page. It is small so that queries span many pages.
+const PAGE_ROWS: u32 = 5;
+const SNAPSHOT_LEVELS: [Level; 3] = [
+    Level::Linearizable,
+    Level::Bounded(Duration::from_secs(1)),
+    Level::Stale,
+];
+/// Maximum time for a healthy cluster to build the index and serve a query.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A run with fewer completed comparisons proves too little.
 const COMPARISONS_MIN: u64 = 3;
 
-/// The `index` workload.
-pub(super) struct Index {
-    keys: Keys,
-    level: Level,
+/// The workload that writes the indexed keys.
+pub enum Indexed {
+    /// Registers, which are read only through the index.
+    Registers(Register),
     /// The negative control: callers maintain their own index entries, and write each after its value.
-    is_manual: bool,
-    violations: Mutex<Vec<String>>,
-    /// Completed comparisons of the index with a scan or with a replaced value.
-    comparisons: AtomicU64,
+    Manual(Register),
+    /// Registers whose values compete for the terms of a unique index.
+    Unique(Register),
+    /// Keys in both stores.
+    Mixed(Mixed),
+    /// Keys in the eventual store. Their final reads also use the index.
+    Siblings(Siblings),
 }
 
-fn read_options(ladder: Ladder) -> ReadOptions {
-    ReadOptions {
-        ladder: Some(ladder),
-        ..ReadOptions::default()
-    }
+/// The `index` workload.
+pub struct Index {
+    indexed: Indexed,
+    rebuilds: bool,
+    /// Completed comparisons of the index with a scan or with a replaced value.
+    comparisons: AtomicU64,
 }
 
 fn manual_entry_key(key: i64) -> String {
     format!("entry-{key}")
 }
 
-/// The values under which the index lists a key.
-async fn indexed_values(client: &Client, key: i64, level: Level) -> Result<Vec<i64>, ClientError> {
+fn whole_index(level: Level) -> QueryOptions {
     let mut options = QueryOptions::new(INDEX, Vec::new());
-    options.scan.start = name(key).into();
-    options.scan.end = [&options.scan.start[..], b"\0"].concat().into();
-    options.scan.read = read_options(for_reads(level));
-    let rows: Vec<Entry> = client.query_all(options).try_collect().await?;
-    let mut values: Vec<i64> = rows.iter().map(|row| number(&row.value)).collect();
-    values.sort_unstable();
-    Ok(values)
+    (options.scan.read, options.scan.limit) = (read_at(level), PAGE_ROWS);
+    options
+}
+
+/// Returns the rows of all pages, and their snapshot's revision.
+async fn query(
+    harness: &dyn Harness,
+    client: &Client,
+    mut options: QueryOptions,
+) -> Result<(Vec<Entry>, Revision), ClientError> {
+    let (mut rows, mut page_tokens) = (Vec::new(), BTreeSet::new());
+    loop {
+        let page = client.query(options.clone()).await?;
+        rows.extend(page.rows.into_iter().map(|(_, row)| row));
+        options.scan.page_token = page.next_page_token;
+        let is_repeated = !page_tokens.insert(options.scan.page_token.clone());
+        if is_repeated {
+            harness.report_violation("a query returned to an earlier page".to_owned());
+        }
+        if is_repeated || options.scan.page_token.is_empty() {
+            return Ok((rows, page.at));
+        }
+    }
 }
 
 impl Index {
-    pub(super) fn new(level: Option<Level>, is_manual: bool) -> Self {
+    /// If it `rebuilds`, callers create the index concurrently with other calls, and occasionally drop it.
+    pub fn new(mut indexed: Indexed, rebuilds: bool) -> Self {
+        if let Indexed::Unique(register) = &mut indexed {
+            register.has_terms = true;
+        }
         Self {
-            keys: Keys::new(4, 100),
-            level: level.unwrap_or(Level::Linearizable),
-            is_manual,
-            violations: Mutex::default(),
+            indexed,
+            rebuilds,
             comparisons: AtomicU64::new(0),
         }
     }
 
-    fn report_violation(&self, violation: String) {
-        let mut violations = self.violations.lock().expect("lock is not poisoned");
-        if violations.len() < VIOLATIONS_MAX {
-            violations.push(violation);
+    fn base(&self) -> (&dyn Workload, &Keys) {
+        match &self.indexed {
+            Indexed::Registers(it) | Indexed::Manual(it) | Indexed::Unique(it) => (it, &it.keys),
+            Indexed::Mixed(it) => (it, &it.keys),
+            Indexed::Siblings(it) => (it, &it.keys),
         }
     }
 
-    async fn write_register(&self, caller: &mut Caller, key: i64) {
-        let client = caller.client(RANDOM_NODE_PERCENT);
-        let value = self.keys.value();
-        let invocation = Invocation {
-            f: "write",
-            key: Some(key),
-            value: json!(value),
-        };
-        let put = async |key: Bytes| {
-            let options = WriteOptions {
-                ladder: Some(Level::Linearizable.into()),
-                ..WriteOptions::default()
-            };
-            client.put_with(key, value.to_string(), options).await
-        };
-        let written = caller.call(invocation, async {
-            put(name(key).into()).await?;
-            Ok(Response::Done(json!(value), ()))
+    fn has_siblings(&self) -> bool {
+        matches!(self.indexed, Indexed::Mixed(_) | Indexed::Siblings(_))
+    }
+
+    /// Whether the index is ready. Starts building it if it does not exist.
+    async fn is_ready(&self, client: &Client) -> Result<bool, ClientError> {
+        let unique = matches!(self.indexed, Indexed::Unique(_));
+        let mut options = IndexOptions::on(if unique {
+            "substr(value, 1, 5)"
+        } else {
+            "value"
         });
-        if written.await.is_some() && self.is_manual {
-            // If this fails, the entry stays stale, which is typical of such an index.
-            let _ = put(manual_entry_key(key).into()).await;
-        }
+        options.unique = unique;
+        let admin = client.admin();
+        let index = admin.create_index(client.keyspace_name(), INDEX, options);
+        Ok(index.await?.state() == State::Ready)
     }
 
+    /// Reads one key through the index.
     async fn read(&self, caller: &mut Caller, f: &str, key: i64, level: Level) {
-        let client = caller.client(RANDOM_NODE_PERCENT);
-        let invocation = Invocation {
-            f,
-            key: Some(key),
-            value: Json::Null,
-        };
-        let read = caller.call(invocation, async {
-            let values = if self.is_manual {
-                let response = client.get_with(manual_entry_key(key), read_options(level.into()));
-                Vec::from_iter(response.await?.entry.map(|entry| number(&entry.value)))
+        let (client, harness) = (caller.client(RANDOM_NODE_PERCENT), caller.harness.clone());
+        let read = caller.call(f, Some(key), Json::Null, async {
+            let rows = if let Indexed::Manual(_) = self.indexed {
+                let response = client.get_with(manual_entry_key(key), read_at(level));
+                Vec::from_iter(response.await?.entry)
             } else {
-                indexed_values(&client, key, level).await?
+                let mut options = whole_index(level);
+                options.scan.start = name(key).into();
+                options.scan.end = format!("{}\0", name(key)).into();
+                query(&*harness, &client, options).await?.0
             };
-            if level.is_eventual() {
+            let mut values: Vec<i64> = rows.iter().map(|row| number(&row.value)).collect();
+            values.sort_unstable();
+            if self.has_siblings() {
                 return Ok(Response::Done(json!(values), ()));
             }
             if values.len() > 1 {
-                self.report_violation(format!(
+                harness.report_violation(format!(
                     "the index has key {key} under several values: {values:?}"
                 ));
             }
@@ -139,112 +157,145 @@ impl Index {
         read.await;
     }
 
-    /// Compares the whole index with a scan of the same snapshot.
-    async fn compare(&self, client: &Client, level: &str) -> Result<(), ClientError> {
-        let mut read = read_options(level.parse().expect("the built-in levels are valid"));
-        let mut options = QueryOptions::new(INDEX, Vec::new());
-        options.scan.read = read.clone();
-        let first = client.query(options.clone()).await?;
-        let mut indexed: Vec<Entry> = first.rows.into_iter().map(|(_, row)| row).collect();
-        options.scan.page_token = first.next_page_token;
-        if !options.scan.page_token.is_empty() {
-            indexed.extend(client.query_all(options).try_collect::<Vec<_>>().await?);
+    /// Compares the whole index with a scan of the same snapshot, or of a quiescent cluster. Returns `None`
+    /// if the comparison could not be made, for example because a request failed.
+    async fn compare(&self, caller: &mut Caller, level: Level, is_quiescent: bool) -> Option<()> {
+        let (client, harness) = (caller.pinned_client(100), &*caller.harness);
+        let mut options = whole_index(level);
+        options.first_values = true;
+        let (mut indexed, at) = query(harness, &client, options.clone()).await.ok()?;
+        if at.is_none() && !is_quiescent {
+            return None;
         }
-        indexed.sort_by(|one, other| one.key.cmp(&other.key));
-        if first.at.is_none() {
-            return Ok(());
+        (options.scan.read.at, options.scan.limit) = (Some(at), 0);
+        let mut scanned: Vec<Entry> = client.scan_all(options.scan).try_collect().await.ok()?;
+        for rows in [&mut indexed, &mut scanned] {
+            rows.sort_by(|one, other| one.key.cmp(&other.key));
+            // Only a scan counts a key's siblings.
+            rows.iter_mut().for_each(|row| row.siblings = 0);
         }
-        read.at = Some(first.at);
-        let scan = ScanOptions {
-            read,
-            ..ScanOptions::default()
-        };
-        let mut scanned: Vec<Entry> = client.scan_all(scan).try_collect().await?;
-        scanned.sort_by(|one, other| one.key.cmp(&other.key));
-        self.comparisons.fetch_add(1, Ordering::Relaxed);
         if indexed != scanned {
             let lacking = |all: &[Entry], other: &[Entry]| {
                 Vec::from_iter(all.iter().filter(|row| !other.contains(row)).cloned())
             };
             let (missed, extra) = (lacking(&scanned, &indexed), lacking(&indexed, &scanned));
-            let at = first.at;
-            self.report_violation(format!(
-                "at {level}, revision {at}, the index lacks {missed:?} and has extra entries {extra:?}"
+            let node = caller.selected.unwrap_or_default();
+            harness.report_violation(format!(
+                "at node {node}, {level}, revision {at}, the index lacks {missed:?} and has extra entries {extra:?}"
             ));
         }
-        Ok(())
+        let (mut values, mut terms) = (scanned.iter().map(|it| number(&it.value)), BTreeSet::new());
+        if let Indexed::Unique(_) = self.indexed
+            && let Some(value) = values.find(|value| !terms.insert(value / 10))
+        {
+            harness.report_violation(format!("two keys have the term of {value}"));
+        }
+        Some(())
     }
 
     /// Replaces a key's last seen values, and checks that the index no longer has them.
-    async fn replace(&self, caller: &mut Caller, key: i64) -> Result<(), ClientError> {
+    async fn replace(&self, caller: &mut Caller, f: &str, key: i64) {
         let seen = caller.last_reads.get(&key).cloned().unwrap_or_default();
-        let value = Some(self.keys.value());
-        if !siblings::write(caller, "write", key, value, QUORUM.into()).await {
-            return Ok(());
+        let value = Some(self.base().1.value());
+        if !siblings::write(caller, f, key, value, QUORUM.into()).await {
+            return;
         }
-        let client = caller.client(100);
         for replaced in seen.values {
             let mut options = QueryOptions::equal(INDEX, Term::text(replaced.to_string()));
-            options.scan.read = read_options(for_reads(QUORUM));
-            if !client.query(options).await?.rows.is_empty() {
-                self.report_violation(format!(
-                    "the index still lists the replaced value {replaced}"
-                ));
-            }
+            options.scan = whole_index(QUORUM).scan;
+            let (client, harness) = (caller.client(100), &*caller.harness);
+            let Ok((rows, _)) = query(harness, &client, options).await else {
+                continue;
+            };
             self.comparisons.fetch_add(1, Ordering::Relaxed);
+            // The second key of a transaction may still have that value.
+            if rows.iter().any(|row| row.key == name(key)) {
+                harness
+                    .report_violation(format!("the index returned {replaced}, which was replaced"));
+            }
         }
-        Ok(())
     }
 }
 
 #[async_trait]
 impl Workload for Index {
     async fn prepare(&self, client: &Client) -> Result<(), ClientError> {
-        let admin = client.admin();
-        let created = admin.create_index(KEYSPACE, INDEX, IndexOptions::on("value"));
-        admin.await_index(KEYSPACE, &created.await?, |_| {}).await?;
+        let deadline = Instant::now() + READY_TIMEOUT;
+        // `finish` reports an index that never becomes ready.
+        while !self.rebuilds && !self.is_ready(client).await? && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
         Ok(())
     }
 
-    /// No retries at eventual levels: a duplicate write could resurrect a replaced value.
     fn retries(&self) -> bool {
-        !self.level.is_eventual()
+        self.base().0.retries()
     }
 
     async fn step(&self, caller: &mut Caller) {
-        let key = self.keys.key(&mut caller.random);
-        // Faults may make a comparison fail. `evidence_gap` requires that enough of them complete.
-        match (self.level.is_eventual(), caller.random.below(100)) {
-            (false, 0..45) => self.write_register(caller, key).await,
-            (false, 45..95) => self.read(caller, "read", key, self.level).await,
-            (false, _) => {
+        use Indexed::{Manual, Mixed, Registers, Siblings, Unique};
+        let (base, keys) = self.base();
+        let key = keys.key(&mut caller.random);
+        match (&self.indexed, caller.random.below(100)) {
+            (Registers(_) | Manual(_) | Unique(_) | Mixed(_), 0..10) => {
                 let level = *caller.random.pick(&SNAPSHOT_LEVELS);
-                let _ = self.compare(&caller.client(100), level).await;
+                // Faults may make a comparison fail. `evidence_gap` requires that enough of them complete.
+                if self.compare(caller, level, false).await.is_some() {
+                    self.comparisons.fetch_add(1, Ordering::Relaxed);
+                }
             }
-            (true, 0..40) => {
-                siblings::read(caller, "read", key, read_options(for_reads(self.level))).await;
+            (_, 10..13) if self.rebuilds => {
+                let client = caller.client(100);
+                if matches!(self.is_ready(&client).await, Ok(true)) && caller.random.percent(4) {
+                    _ = client
+                        .admin()
+                        .drop_index(client.keyspace_name(), INDEX)
+                        .await;
+                }
             }
-            (true, 40..80) => {
-                let value = caller.random.percent(85).then(|| self.keys.value());
-                let f = if value.is_some() { "write" } else { "delete" };
-                siblings::write(caller, f, key, value, self.level.into()).await;
+            (Registers(register) | Manual(register), 55..) => {
+                if let Some(value) = register.write(caller, key).await
+                    && let Manual(_) = self.indexed
+                {
+                    // If this fails, the entry stays stale, which is typical of such an index.
+                    let client = caller.client(0);
+                    _ = client.put(manual_entry_key(key), value.to_string()).await;
+                }
             }
-            (true, _) => drop(self.replace(caller, key).await),
+            (Registers(_) | Manual(_), _) | (Mixed(_), 13..33) => {
+                self.read(caller, "read", key, Level::Linearizable).await;
+            }
+            (Mixed(_), 33..47) => self.replace(caller, "eventual-write", key).await,
+            (Siblings(_), 27..47) => self.replace(caller, "write", key).await,
+            (Unique(_) | Mixed(_) | Siblings(_), _) => base.step(caller).await,
         }
     }
 
     async fn finish(&self, caller: &mut Caller) {
-        if self.level.is_eventual() {
-            for key in self.keys.used() {
-                let level = Level::eventual(Copies::One);
-                self.read(caller, "final-read", key, level).await;
+        let level = if self.has_siblings() {
+            ONE
+        } else {
+            Level::Linearizable
+        };
+        let (client, deadline) = (caller.client(0), Instant::now() + READY_TIMEOUT);
+        while !matches!(self.is_ready(&client).await, Ok(true))
+            || self.compare(caller, level, true).await.is_none()
+        {
+            if Instant::now() >= deadline {
+                let violation = format!(
+                    "node {} served no query",
+                    caller.selected.unwrap_or_default()
+                );
+                return caller.harness.report_violation(violation);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        if let Indexed::Siblings(siblings) = &self.indexed {
+            siblings.finish(caller).await;
+            for key in siblings.keys.used() {
+                self.read(caller, "final-read", key, ONE).await;
             }
         }
-    }
-
-    fn breaches(&self) -> Vec<String> {
-        let breaches = self.violations.lock().expect("lock is not poisoned");
-        breaches.clone()
     }
 
     fn evidence_gap(&self) -> Option<String> {
@@ -255,13 +306,6 @@ impl Workload for Index {
     }
 
     fn model(&self) -> (Model, Options) {
-        if self.level.is_eventual() {
-            return (Model::Causal, Options::default());
-        }
-        let options = Options {
-            independent: true,
-            ..Options::default()
-        };
-        (Model::CasRegister, options)
+        self.base().0.model()
     }
 }

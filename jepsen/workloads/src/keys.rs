@@ -1,32 +1,38 @@
 //! Generates keys and unique values. Only a few keys are active at a time, and they are replaced regularly.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
 
 use crate::random::Random;
 
-/// A rotating set of keys.
-pub(super) struct Keys {
+/// The start of every key's name.
+pub(crate) const PREFIX: &str = "key-";
+
+/// A rotating set of keys. Clones share their state.
+#[derive(Clone)]
+pub struct Keys {
     active_keys: u64,
     calls_per_key: u64,
-    calls: AtomicU64,
-    values: AtomicI64,
+    calls: Arc<AtomicU64>,
+    values: Arc<AtomicI64>,
 }
 
 impl Keys {
     /// Uses `active_keys` keys at a time, each for about `calls_per_key` calls.
-    pub(super) fn new(active_keys: u64, calls_per_key: u64) -> Self {
+    pub fn new(active_keys: u64, calls_per_key: u64) -> Self {
         Self {
             active_keys,
             calls_per_key,
-            calls: AtomicU64::new(0),
-            values: AtomicI64::new(0),
+            calls: Arc::default(),
+            values: Arc::default(),
         }
     }
 
     /// A key for the next call.
-    pub(super) fn key(&self, random: &mut Random) -> i64 {
+    pub fn key(&self, random: &mut Random) -> i64 {
         let call = self.calls.fetch_add(1, Ordering::Relaxed);
         let generation = call / (self.active_keys * self.calls_per_key);
         let key = generation * self.active_keys + random.next() % self.active_keys;
@@ -34,7 +40,7 @@ impl Keys {
     }
 
     /// All keys that may have been used so far.
-    pub(super) fn used(&self) -> Vec<i64> {
+    pub fn used(&self) -> Vec<i64> {
         let calls = self.calls.load(Ordering::Relaxed);
         let generations = calls.div_ceil(self.active_keys * self.calls_per_key);
         let end =
@@ -43,35 +49,40 @@ impl Keys {
     }
 
     /// Returns a new, unique value.
-    pub(super) fn value(&self) -> i64 {
+    pub fn value(&self) -> i64 {
         self.values.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    /// The most recently issued value.
+    pub fn newest(&self) -> i64 {
+        self.values.load(Ordering::Relaxed)
     }
 }
 
 /// Per-key version counters that start at 1. Only one process writes each key.
 #[derive(Default)]
-pub(super) struct Versions(Mutex<BTreeMap<i64, i64>>);
+pub(crate) struct Versions(Mutex<BTreeMap<i64, i64>>);
 
 impl Versions {
     /// Returns the key's next version.
-    pub(super) fn next(&self, key: i64) -> i64 {
-        let mut last = self.0.lock().expect("lock is not poisoned");
+    pub(crate) fn next(&self, key: i64) -> i64 {
+        let mut last = self.0.lock();
         let last = last.entry(key).or_default();
         *last += 1;
         *last
     }
 
     /// Returns a random key that has a version.
-    pub(super) fn random_key(&self, random: &mut Random) -> Option<i64> {
-        let last = self.0.lock().expect("lock is not poisoned");
+    pub(crate) fn random_key(&self, random: &mut Random) -> Option<i64> {
+        let last = self.0.lock();
         let keys: Vec<i64> = last.keys().copied().collect();
         (!keys.is_empty()).then(|| *random.pick(&keys))
     }
 }
 
 /// The name of a key in the store.
-pub(super) fn name(key: i64) -> String {
-    format!("key/{key}")
+pub fn name(key: i64) -> String {
+    format!("{PREFIX}{key}")
 }
 
 #[cfg(test)]

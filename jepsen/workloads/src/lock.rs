@@ -3,180 +3,142 @@
 //! that stalls past its lease does not know that it has lost the lock, so the write checks a fencing
 //! token, the lock's revision. The negative control omits that check, and loses acknowledged elements.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
-use quorate_client::{
-    CasOutcome, Client, ClientError, Entry, Expect, Operation, Txn, WriteOptions,
-};
+use quorate_client::{CasOutcome, Client, ClientError, Expect, Fence, Fenced, WriteOptions};
 use quorate_jepsen::{Model, Options};
-use quorate_types::Revision;
+use quorate_types::{Level, Revision};
 use serde_json::{Value as Json, json};
+use tokio::time::Instant;
 
-use super::Workload;
-use super::keys::Keys;
-use crate::caller::{Caller, Invocation, Response};
+use crate::requests::{list, number, problem, read_at, write_with_any_id};
+use crate::set::model_without_stale_reads;
+use crate::{Caller, Keys, Response, Workload};
 
-const RANDOM_NODE_PERCENT: usize = 15;
-const LOCK: &str = "lock";
-pub(super) const LIST: &str = "lock/list";
+pub(crate) const RANDOM_NODE_PERCENT: usize = 15;
+pub(crate) const LOCK: &str = "lock";
+const LIST: &str = "list";
 /// The lease duration, which is shorter than a call can hang.
-const LEASE: Duration = Duration::from_millis(400);
+const LEASE_MS: i64 = 400;
 /// How long a holder takes between reading and writing.
-const THINK_TIME: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(20));
+pub(crate) const THINK_TIME: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(30));
 /// How long a stalled holder takes, as in a GC pause, and the percentage that stall.
 const STALL_TIME: (Duration, Duration) = (Duration::from_millis(450), Duration::from_millis(1200));
 const STALL_PERCENT: usize = 6;
 /// The value of a free lock. Otherwise the value is the lease's end, in milliseconds since the run started.
-const FREE: u64 = 0;
+const FREE: i64 = 0;
+
+/// The list that a lock protects.
+pub struct GuardedList {
+    /// Its values are the elements.
+    pub keys: Keys,
+    /// Whether writes check the fencing token. False in the negative controls.
+    pub fenced: bool,
+}
+
+async fn fetch_list(client: &Client) -> Result<Vec<i64>, ClientError> {
+    let response = client.get_with(LIST, read_at(Level::Linearizable)).await?;
+    Ok(response.entry.map(|it| list(&it.value)).unwrap_or_default())
+}
+
+impl GuardedList {
+    /// Reads and records the list.
+    pub(crate) async fn read(&self, caller: &mut Caller) {
+        let client = caller.client(RANDOM_NODE_PERCENT);
+        let read = async { Ok(Response::Done(json!(fetch_list(&client).await?), ())) };
+        caller.call("read", None, Json::Null, read).await;
+    }
+
+    /// Appends an element as the holder of `token`: reads, pauses for `min` to `max`, and writes.
+    pub(crate) async fn add(
+        &self,
+        caller: &mut Caller,
+        client: &Client,
+        token: Revision,
+        (min, max): (Duration, Duration),
+    ) {
+        let (element, think_time) = (self.keys.value(), caller.random.between(min, max));
+        let options = write_with_any_id(caller, Level::Linearizable);
+        let add = caller.call("add", None, json!(element), async {
+            let mut list = match fetch_list(client).await {
+                Ok(list) => list,
+                // Nothing has been written yet, so this is a definite failure.
+                Err(error) => return Ok(Response::Failed(problem(&error))),
+            };
+            list.push(element);
+            tokio::time::sleep(think_time).await;
+            let (name, text) = (LOCK.into(), json!(list).to_string());
+            if !self.fenced {
+                client.put_with(LIST, text, options).await?;
+                return Ok(Response::Done(json!(element), ()));
+            }
+            let fence = Fence { name, token };
+            let put = client.put_fenced(&fence, LIST, text, options).await?;
+            let is_done = matches!(put, Fenced::Done { .. });
+            Ok(Response::done_if(is_done, json!(element)))
+        });
+        add.await;
+    }
+}
 
 /// The `lock` workload.
-pub(super) struct Lock {
-    fenced: bool,
-    keys: Keys,
+pub struct Lock {
+    list: GuardedList,
     begin: Instant,
 }
 
-impl Lock {
-    pub(super) fn new(fenced: bool) -> Self {
-        Self {
-            fenced,
-            keys: Keys::new(1, u64::MAX),
-            begin: Instant::now(),
-        }
+/// Sets the lease's end if the lock is as expected, and returns the lock's new revision.
+async fn set_lock(client: &Client, expect: Expect, until_ms: i64) -> Option<Revision> {
+    let set = client.compare_and_set(LOCK, expect, until_ms.to_string(), WriteOptions::default());
+    match set.await.ok()? {
+        CasOutcome::Done(written) => Some(written.revision),
+        CasOutcome::Refused { .. } => None,
     }
+}
 
-    fn now_ms(&self) -> u64 {
-        u64::try_from(self.begin.elapsed().as_millis()).unwrap_or(u64::MAX)
+impl Lock {
+    /// Starts the clock of the leases.
+    pub fn new(list: GuardedList) -> Self {
+        let begin = Instant::now();
+        Self { list, begin }
     }
 
     /// Acquires the lock if it is free or its lease has expired, and returns the fencing token.
-    async fn acquire(&self, client: &Client) -> Result<Option<Revision>, ClientError> {
-        let entry = client.get(LOCK).await?.entry;
-        let until = entry.as_ref().map_or(FREE, until);
-        if self.now_ms() < until {
-            return Ok(None);
+    async fn acquire(&self, client: &Client) -> Option<Revision> {
+        let entry = client.get(LOCK).await.ok()?.entry;
+        let now_ms = self.begin.elapsed().as_millis() as i64;
+        if now_ms < entry.as_ref().map_or(FREE, |entry| number(&entry.value)) {
+            return None;
         }
         let expect = entry.map_or(Expect::Absent, |entry| Expect::Revision(entry.revision));
-        let until = self.now_ms() + LEASE.as_millis() as u64;
-        let set = client.compare_and_set(LOCK, expect, until.to_string(), default_options());
-        Ok(match set.await? {
-            CasOutcome::Done(written) => Some(written.revision),
-            CasOutcome::Refused { .. } => None,
-        })
+        set_lock(client, expect, now_ms + LEASE_MS).await
     }
-
-    async fn release(client: &Client, token: Revision) {
-        let expect = Expect::Revision(token);
-        let set = client.compare_and_set(LOCK, expect, FREE.to_string(), default_options());
-        // If the release fails, the lock becomes free when its lease expires.
-        let _ = set.await;
-    }
-
-    /// Appends an element to the list with a read and a write, as the holder of `token`.
-    async fn add(
-        &self,
-        client: &Client,
-        token: Revision,
-        element: i64,
-        think_time: Duration,
-    ) -> Result<Response<()>, ClientError> {
-        let response = match client.get(LIST).await {
-            Ok(response) => response,
-            Err(error) => return Ok(Response::ReadFailed(error)),
-        };
-        let mut list = response.entry.as_ref().map(list).unwrap_or_default();
-        list.push(element);
-        tokio::time::sleep(think_time).await;
-        let text = json!(list).to_string();
-        if !self.fenced {
-            client.put_with(LIST, text, default_options()).await?;
-            return Ok(Response::Done(json!(element), ()));
-        }
-        let txn = Txn::default()
-            .compare(LOCK, Expect::Revision(token))
-            .then(Operation::put(LIST, text));
-        Ok(if client.txn(txn, default_options()).await?.succeeded {
-            Response::Done(json!(element), ())
-        } else {
-            Response::Refused
-        })
-    }
-}
-
-/// Reads and records the list.
-pub(super) async fn read(caller: &mut Caller, random_node_percent: usize) {
-    let client = caller.client(random_node_percent);
-    let invocation = Invocation {
-        f: "read",
-        key: None,
-        value: Json::Null,
-    };
-    let read = caller.call(invocation, async {
-        let entry = client.get(LIST).await?.entry;
-        let list = entry.as_ref().map(list).unwrap_or_default();
-        Ok(Response::Done(json!(list), ()))
-    });
-    read.await;
-}
-
-fn default_options() -> WriteOptions {
-    WriteOptions::default()
-}
-
-fn until(entry: &Entry) -> u64 {
-    let text = std::str::from_utf8(&entry.value).unwrap_or_default();
-    text.parse().unwrap_or(FREE)
-}
-
-pub(super) fn list(entry: &Entry) -> Vec<i64> {
-    // Report a corrupt value as an element that was never added.
-    serde_json::from_slice(&entry.value).unwrap_or_else(|_| vec![i64::MIN])
 }
 
 #[async_trait]
 impl Workload for Lock {
     async fn step(&self, caller: &mut Caller) {
         if caller.random.percent(10) {
-            return read(caller, RANDOM_NODE_PERCENT).await;
+            return self.list.read(caller).await;
         }
         let client = caller.client(RANDOM_NODE_PERCENT);
         // Without the lock, there is nothing to record.
-        let Ok(Some(token)) = self.acquire(&client).await else {
+        let Some(token) = self.acquire(&client).await else {
             return;
         };
-        let element = self.keys.value();
-        let invocation = Invocation {
-            f: "add",
-            key: None,
-            value: json!(element),
-        };
-        let (min, max) = if caller.random.percent(STALL_PERCENT) {
-            STALL_TIME
-        } else {
-            THINK_TIME
-        };
-        let think_time = caller.random.between(min, max);
-        caller
-            .call(invocation, self.add(&client, token, element, think_time))
-            .await;
-        Self::release(&client, token).await;
+        let stalls = caller.random.percent(STALL_PERCENT);
+        let pause = if stalls { STALL_TIME } else { THINK_TIME };
+        self.list.add(caller, &client, token, pause).await;
+        // If the release fails, the lock becomes free when its lease expires.
+        set_lock(&client, Expect::Revision(token), FREE).await;
     }
 
     async fn finish(&self, caller: &mut Caller) {
-        read(caller, RANDOM_NODE_PERCENT).await;
+        self.list.read(caller).await;
     }
 
     fn model(&self) -> (Model, Options) {
-        set_without_stale_reads()
+        model_without_stale_reads()
     }
-}
-
-/// The `set-full` model with linearizable reads: no element may be lost, and no read may be stale.
-pub(super) fn set_without_stale_reads() -> (Model, Options) {
-    let options = Options {
-        consistency: Some("linearizable".to_owned()),
-        ..Options::default()
-    };
-    (Model::SetFull, options)
 }

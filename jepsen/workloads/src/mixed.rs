@@ -4,54 +4,48 @@
 use async_trait::async_trait;
 use quorate_client::ReadOptions;
 use quorate_jepsen::{Model, Options};
-use quorate_types::{Ack, Copies, Ladder, Level};
+use quorate_types::{Ladder, Level};
+use serde_json::json;
 
-use super::keys::Keys;
-use super::siblings::{read, write};
-use super::{Workload, for_reads};
-use crate::caller::Caller;
-
-/// The `mixed` workload.
-pub(super) struct Mixed {
-    keys: Keys,
-}
-
-impl Default for Mixed {
-    fn default() -> Self {
-        Self {
-            keys: Keys::new(4, 80),
-        }
-    }
-}
+use crate::requests::{put, read_at, second_key, write_with_any_id};
+use crate::siblings::{RANDOM_NODE_PERCENT, read, write};
+use crate::{Caller, EventualLevels, Keys, Response, Workload};
 
 /// The percentage of eventual writes that try the log first.
 const LADDERS_PERCENT: usize = 25;
 /// The ladder for those writes. On either rung, the result is one eventual write with one dot.
 const LADDER: &str = "linearizable@300ms > eventual:one";
 
-/// The levels of eventual writes: the number of copies, and whether the quorum is strict.
-const WRITES: [(Copies, bool); 5] = [
-    (Copies::One, false),
-    (Copies::One, true),
-    (Copies::Quorum, false),
-    (Copies::Quorum, true),
-    (Copies::All, false),
-];
-
-fn random_eventual_level(caller: &mut Caller) -> Level {
-    let (copies, strict) = *caller.random.pick(&WRITES);
-    Level::Eventual {
-        copies,
-        strict,
-        ack: Ack::Disk,
-    }
+/// The `mixed` workload.
+pub struct Mixed {
+    /// The keys that all callers write.
+    pub keys: Keys,
+    /// The levels of the eventual calls.
+    pub levels: EventualLevels,
 }
 
-fn read_options(ladder: Ladder) -> ReadOptions {
-    ReadOptions {
-        ladder: Some(ladder),
-        ..ReadOptions::default()
-    }
+async fn write_strongly(caller: &mut Caller, key: i64, value: i64) {
+    let Some(second) = second_key(key, &mut caller.random) else {
+        write(
+            caller,
+            "write",
+            key,
+            Some(value),
+            Level::Linearizable.into(),
+        )
+        .await;
+        return;
+    };
+    // A transaction replaces only committed values and carries no causal context.
+    caller.last_reads.remove(&key);
+    let invoked = json!({"value": value, "context": []});
+    let client = caller.client(RANDOM_NODE_PERCENT);
+    let options = write_with_any_id(caller, Level::Linearizable);
+    let write = caller.call("write", Some(key), invoked.clone(), async {
+        put(&client, key, value, Some((second, value)), options).await?;
+        Ok(Response::Done(invoked, ()))
+    });
+    write.await;
 }
 
 #[async_trait]
@@ -63,33 +57,28 @@ impl Workload for Mixed {
 
     async fn step(&self, caller: &mut Caller) {
         let key = self.keys.key(&mut caller.random);
-        let level = random_eventual_level(caller);
-        let strong = Ladder::from(Level::Linearizable);
+        let level = self.levels.pick(&mut caller.random);
         match caller.random.below(100) {
             0..25 => {
                 let options = ReadOptions {
                     fence: caller.random.percent(20),
-                    ..read_options(strong)
+                    ..read_at(Level::Linearizable)
                 };
                 read(caller, "read", key, options).await;
             }
-            25..45 => {
-                let value = Some(self.keys.value());
-                write(caller, "write", key, value, strong).await;
-            }
-            45..65 => read(caller, "eventual-read", key, read_options(for_reads(level))).await,
+            25..45 => write_strongly(caller, key, self.keys.value()).await,
+            45..65 => read(caller, "eventual-read", key, read_at(level)).await,
             65..93 => {
                 let value = Some(self.keys.value());
-                let ladder = if caller.random.percent(LADDERS_PERCENT) {
+                let allows_single_copy = self.levels != EventualLevels::Replicated;
+                let ladder = if caller.random.percent(LADDERS_PERCENT) && allows_single_copy {
                     LADDER.parse().expect("the built-in ladder is valid")
                 } else {
                     Ladder::from(level)
                 };
                 write(caller, "eventual-write", key, value, ladder).await;
             }
-            _ => {
-                write(caller, "eventual-delete", key, None, level.into()).await;
-            }
+            _ => _ = write(caller, "eventual-delete", key, None, level.into()).await,
         }
     }
 

@@ -1,6 +1,6 @@
 //! A seeded RNG for workloads and nemeses.
 //!
-//! A seed reproduces the random choices but not the timing of races, which depends on the machine.
+//! In the lab, a seed reproduces the random choices but not the timing of races, which depends on the machine.
 
 use std::time::Duration;
 
@@ -11,60 +11,62 @@ const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// One stream of random numbers.
 #[derive(Clone, Debug)]
-pub(crate) struct Random {
+pub struct Random {
     rng: SeededRng,
     draws: u64,
 }
 
 impl Random {
     /// Creates the stream for one `purpose` under a seed.
-    pub(crate) fn new(seed: u64, purpose: u64) -> Self {
+    pub fn new(seed: u64, purpose: u64) -> Self {
         let mut rng = SeededRng::new(seed ^ purpose.wrapping_mul(SPREAD));
         rng.next_u64();
         Self { rng, draws: 0 }
     }
 
     /// How many numbers have been drawn.
-    pub(crate) fn draws(&self) -> u64 {
+    pub fn draws(&self) -> u64 {
         self.draws
     }
 
     /// Skips numbers until `draws` have been drawn.
-    pub(crate) fn advanced_to(mut self, draws: u64) -> Self {
+    pub fn advanced_to(mut self, draws: u64) -> Self {
         while self.draws < draws {
             self.next();
         }
         self
     }
 
-    pub(crate) fn next(&mut self) -> u64 {
+    /// A uniformly distributed number.
+    #[expect(clippy::should_implement_trait, reason = "the stream never ends")]
+    pub fn next(&mut self) -> u64 {
         self.draws += 1;
         self.rng.next_u64()
     }
 
     /// A random number below `bound`, which must not be 0.
-    pub(crate) fn below(&mut self, bound: usize) -> usize {
+    pub fn below(&mut self, bound: usize) -> usize {
         usize::try_from(self.next() % bound as u64).expect("the value is below `bound`")
     }
 
     /// Returns true with a probability of `share` percent.
-    pub(crate) fn percent(&mut self, share: usize) -> bool {
+    pub fn percent(&mut self, share: usize) -> bool {
         self.below(100) < share
     }
 
     /// A random element of a non-empty slice.
-    pub(crate) fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
+    pub fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
         &items[self.below(items.len())]
     }
 
     /// A random duration between `min` and `max`.
-    pub(crate) fn between(&mut self, min: Duration, max: Duration) -> Duration {
+    pub fn between(&mut self, min: Duration, max: Duration) -> Duration {
         let span = u64::try_from((max - min).as_micros()).unwrap_or(u64::MAX);
         min + Duration::from_micros(self.next() % span.max(1))
     }
 
     /// Returns the elements in random order.
-    pub(crate) fn shuffled<T>(&mut self, mut items: Vec<T>) -> Vec<T> {
+    pub fn shuffled<T>(&mut self, mut items: Vec<T>) -> Vec<T> {
         for end in (1..items.len()).rev() {
             let other = self.below(end + 1);
             items.swap(end, other);

@@ -1,108 +1,98 @@
 //! Independent linearizable registers: read, write and compare-and-set.
 
 use async_trait::async_trait;
-use quorate_client::{CasOutcome, Expect, ReadOptions, WriteOptions};
+use quorate_client::{CasOutcome, Expect, ReadOptions};
 use quorate_jepsen::{Model, Options};
-use quorate_types::{Ladder, Level};
+use quorate_types::Level;
 use serde_json::{Value as Json, json};
 
-use super::Workload;
-use super::keys::{Keys, name};
-use crate::caller::{Caller, Invocation, LastRead, Response, number};
+use crate::requests::{number, put, read_at, second_key, write_at, write_with_any_id};
+use crate::{Caller, Keys, LastRead, Response, Workload, name};
 
 /// The percentage of calls that go to a random node instead of the caller's home node.
 const RANDOM_NODE_PERCENT: usize = 15;
+/// This many consecutive values share one term of a unique index.
+const VALUES_PER_TERM: i64 = 3;
+/// Adding this to a value yields a term that collides only with its rivals plus the same offset.
+const TERM_OFFSET: i64 = 500_000;
 
 /// The `register` workload.
-pub(super) struct Register {
-    keys: Keys,
+pub struct Register {
+    pub(crate) keys: Keys,
+    /// The values compete for the terms of a unique index: their first five digits.
+    pub(crate) has_terms: bool,
 }
 
-impl Default for Register {
-    fn default() -> Self {
-        Self {
-            keys: Keys::new(4, 150),
-        }
+/// The model of independent registers.
+pub fn model() -> (Model, Options) {
+    let options = Options {
+        independent: true,
+        ..Options::default()
+    };
+    (Model::CasRegister, options)
+}
+
+/// Reads a register, and saves its value for the next compare-and-set.
+pub(crate) async fn read(
+    caller: &mut Caller,
+    key: i64,
+    options: ReadOptions,
+    random_node_percent: usize,
+) {
+    let client = caller.client(random_node_percent);
+    let read = caller.call("read", Some(key), Json::Null, async {
+        let response = client.get_with(name(key), options).await?;
+        let value = response.entry.map(|entry| number(&entry.value));
+        Ok(Response::Done(json!(value), Vec::from_iter(value)))
+    });
+    if let Some(values) = read.await {
+        let context = Default::default();
+        caller.last_reads.insert(key, LastRead { values, context });
     }
-}
-
-fn strong() -> Option<Ladder> {
-    Some(Ladder::from(Level::Linearizable))
 }
 
 impl Register {
-    async fn read(&self, caller: &mut Caller, key: i64) {
-        let client = caller.client(RANDOM_NODE_PERCENT);
-        let invocation = Invocation {
-            f: "read",
-            key: Some(key),
-            value: Json::Null,
-        };
-        let options = ReadOptions {
-            ladder: strong(),
-            ..ReadOptions::default()
-        };
-        let read = caller.call(invocation, async {
-            let response = client.get_with(name(key), options).await?;
-            let value = response.entry.map(|entry| number(&entry.value));
-            Ok(Response::Done(json!(value), value))
-        });
-        if let Some(value) = read.await {
-            let values = value.into_iter().collect();
-            let context = Default::default();
-            caller.last_reads.insert(key, LastRead { values, context });
+    /// Uses one register for each of `keys`.
+    pub fn new(keys: Keys) -> Self {
+        let has_terms = false;
+        Self { keys, has_terms }
+    }
+
+    fn value(&self) -> i64 {
+        match self.keys.value() {
+            it if self.has_terms => (10_000 + it / VALUES_PER_TERM) * 10 + it % VALUES_PER_TERM,
+            it => it,
         }
     }
 
-    async fn write(&self, caller: &mut Caller, key: i64) {
-        let client = caller.client(RANDOM_NODE_PERCENT);
-        let value = self.keys.value();
-        let invocation = Invocation {
-            f: "write",
-            key: Some(key),
-            value: json!(value),
+    /// Writes a new value, and returns it if that succeeded.
+    pub(crate) async fn write(&self, caller: &mut Caller, key: i64) -> Option<i64> {
+        let (client, value) = (caller.client(RANDOM_NODE_PERCENT), self.value());
+        // The unique index would reject two keys with the same value.
+        let second = second_key(key, &mut caller.random).filter(|_| self.has_terms);
+        let second = second.map(|key| (key, value + TERM_OFFSET));
+        let options = match second {
+            Some(_) => write_with_any_id(caller, Level::Linearizable),
+            None => write_at(Level::Linearizable),
         };
-        let options = WriteOptions {
-            ladder: strong(),
-            ..WriteOptions::default()
-        };
-        caller
-            .call(invocation, async {
-                client
-                    .put_with(name(key), value.to_string(), options)
-                    .await?;
-                Ok(Response::Done(json!(value), ()))
-            })
-            .await;
+        let write = caller.call("write", Some(key), json!(value), async {
+            put(&client, key, value, second, options).await?;
+            Ok(Response::Done(json!(value), value))
+        });
+        write.await
     }
 
     async fn compare_and_set(&self, caller: &mut Caller, key: i64, seen: &LastRead) {
         let client = caller.client(RANDOM_NODE_PERCENT);
-        let old = seen.values.first().copied();
-        let new = self.keys.value();
-        let expect = match old {
-            Some(old) => Expect::Value(old.to_string().into()),
-            None => Expect::Absent,
-        };
-        let value = json!([old, new]);
-        let invocation = Invocation {
-            f: "cas",
-            key: Some(key),
-            value: value.clone(),
-        };
-        let options = WriteOptions {
-            ladder: strong(),
-            ..WriteOptions::default()
-        };
-        caller
-            .call(invocation, async {
-                let set = client.compare_and_set(name(key), expect, new.to_string(), options);
-                Ok(match set.await? {
-                    CasOutcome::Done(_) => Response::Done(value, ()),
-                    CasOutcome::Refused { .. } => Response::Refused,
-                })
-            })
-            .await;
+        let (old, new) = (seen.values.first().copied(), self.value());
+        let expect = old.map_or(Expect::Absent, |old| Expect::Value(old.to_string().into()));
+        let options = write_with_any_id(caller, Level::Linearizable);
+        let swap = caller.call("cas", Some(key), json!([old, new]), async {
+            let set = client.compare_and_set(name(key), expect, new.to_string(), options);
+            let succeeded = matches!(set.await?, CasOutcome::Done(_));
+            Ok(Response::done_if(succeeded, json!([old, new])))
+        });
+        swap.await;
     }
 }
 
@@ -112,22 +102,26 @@ impl Workload for Register {
         let key = self.keys.key(&mut caller.random);
         match (caller.random.below(100), caller.last_reads.remove(&key)) {
             (65.., Some(seen)) => self.compare_and_set(caller, key, &seen).await,
-            (40..65, _) => self.write(caller, key).await,
-            (_, _) => self.read(caller, key).await,
+            (40..65, _) => _ = self.write(caller, key).await,
+            _ => {
+                read(
+                    caller,
+                    key,
+                    read_at(Level::Linearizable),
+                    RANDOM_NODE_PERCENT,
+                )
+                .await
+            }
         }
     }
 
     async fn finish(&self, caller: &mut Caller) {
         for key in self.keys.used() {
-            self.read(caller, key).await;
+            read(caller, key, read_at(Level::Linearizable), 0).await;
         }
     }
 
     fn model(&self) -> (Model, Options) {
-        let options = Options {
-            independent: true,
-            ..Options::default()
-        };
-        (Model::CasRegister, options)
+        model()
     }
 }

@@ -5,14 +5,14 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use quorate_client::{ReadOptions, WriteOptions};
+use quorate_client::{Client, ReadOptions, Receipt, WriteOptions};
 use quorate_jepsen::{Model, Options};
-use quorate_types::{Copies, Ladder, Level};
+use quorate_types::Level;
 use serde_json::{Value as Json, json};
 
-use super::keys::{Versions, name};
-use super::{Workload, for_reads};
-use crate::caller::{Caller, Invocation, Response, numbers};
+use crate::keys::Versions;
+use crate::requests::{ONE, numbers, put, read_at, second_key, write_with_any_id};
+use crate::{Caller, EventualLevels, Response, Workload, name};
 
 /// The percentage of calls that go to a random node instead of the caller's home node.
 const RANDOM_NODE_PERCENT: usize = 60;
@@ -20,18 +20,53 @@ const RANDOM_NODE_PERCENT: usize = 60;
 const OWN_PERCENT: usize = 80;
 
 /// The `sessions` workload.
-pub(super) struct Sessions {
-    /// An optional eventual level to mix with the strong ones.
-    eventual: Option<Level>,
+pub struct Sessions {
+    eventual: Option<EventualLevels>,
     tokens: bool,
     /// The last version attempted for each key. Only one process writes a key.
     versions: Versions,
 }
 
+/// Reads a key whose values are versions, and records the highest.
+pub(crate) async fn read_version(
+    caller: &mut Caller,
+    client: Client,
+    key: i64,
+    invoked: Json,
+    options: ReadOptions,
+) -> Option<Receipt> {
+    let read = caller.call("read", Some(key), invoked, async {
+        let response = client.get_with(name(key), options).await?;
+        let highest = numbers(&response).last().copied();
+        let result = json!({"value": highest, "version": highest.unwrap_or(0)});
+        Ok(Response::Done(result, response.receipt))
+    });
+    read.await
+}
+
+/// Writes a version to a key, and to the `second` key if there is one.
+pub(crate) async fn write_version(
+    caller: &mut Caller,
+    client: Client,
+    key: i64,
+    version: i64,
+    second: Option<String>,
+    options: WriteOptions,
+) -> Option<Receipt> {
+    let write = caller.call("write", Some(key), json!(version), async {
+        let second = second.map(|key| (key, version));
+        let receipt = put(&client, key, version, second, options).await?;
+        let result = json!({"value": version, "version": version});
+        Ok(Response::Done(result, receipt))
+    });
+    write.await
+}
+
 impl Sessions {
-    pub(super) fn new(level: Option<Level>, tokens: bool) -> Self {
+    /// Half the calls use the `eventual` levels, if there are any. The negative control has no `tokens`.
+    pub fn new(eventual: Option<EventualLevels>, tokens: bool) -> Self {
         Self {
-            eventual: level.filter(Level::is_eventual),
+            eventual,
             tokens,
             versions: Versions::default(),
         }
@@ -45,71 +80,43 @@ impl Sessions {
         }
     }
 
-    /// Picks a read level. Half the reads use the eventual level, if there is one. The rest use
-    /// `session` or, in the negative control, a level that any replica serves.
-    fn read_ladder(&self, caller: &mut Caller) -> Ladder {
-        match (self.eventual, self.tokens) {
-            (Some(level), _) if caller.random.percent(50) => for_reads(level),
-            (None | Some(_), true) => Ladder::from(Level::Session),
-            (Some(_), false) => Ladder::from(Level::eventual(Copies::One)),
-            (None, false) => Ladder::from(Level::Stale),
-        }
+    fn eventual_level(&self, caller: &mut Caller) -> Option<Level> {
+        let levels = self.eventual.filter(|_| caller.random.percent(50))?;
+        Some(levels.pick(&mut caller.random))
     }
 
-    fn write_ladder(&self, caller: &mut Caller) -> Ladder {
-        Ladder::from(match self.eventual {
-            Some(level) if caller.random.percent(50) => level,
-            Some(_) | None => Level::Linearizable,
-        })
-    }
-
-    async fn read(&self, caller: &mut Caller, key: i64) {
-        let client = caller.client(RANDOM_NODE_PERCENT);
-        let invocation = Invocation {
-            f: "read",
-            key: Some(key),
-            value: Json::Null,
+    async fn read(&self, caller: &mut Caller, key: i64) -> Option<Receipt> {
+        // The negative control uses a level that any replica serves.
+        let level = match (self.eventual, self.tokens) {
+            (_, true) => Level::Session,
+            (Some(_), false) => ONE,
+            (None, false) => Level::Stale,
         };
         let options = ReadOptions {
-            ladder: Some(self.read_ladder(caller)),
             token: self.token(caller),
-            ..ReadOptions::default()
+            ..read_at(self.eventual_level(caller).unwrap_or(level))
         };
-        let read = caller.call(invocation, async {
-            let response = client.get_with(name(key), options).await?;
-            let highest = numbers(&response).last().copied();
-            let result = json!({"value": highest, "version": highest.unwrap_or(0)});
-            Ok(Response::Done(result, response.receipt.session_token))
-        });
-        if let Some(token) = read.await {
-            caller.save_token(&token);
-        }
+        let client = caller.client(RANDOM_NODE_PERCENT);
+        read_version(caller, client, key, Json::Null, options).await
     }
 
-    async fn write(&self, caller: &mut Caller, key: i64) {
-        let client = caller.client(RANDOM_NODE_PERCENT);
-        let version = self.versions.next(key);
-        let invocation = Invocation {
-            f: "write",
-            key: Some(key),
-            value: json!(version),
-        };
+    async fn write(&self, caller: &mut Caller, key: i64) -> Option<Receipt> {
+        let level = self.eventual_level(caller).unwrap_or(Level::Linearizable);
+        let second = second_key(key, &mut caller.random).filter(|_| !level.is_eventual());
         let options = WriteOptions {
-            ladder: Some(self.write_ladder(caller)),
             token: self.token(caller),
-            ..WriteOptions::default()
+            ..write_with_any_id(caller, level)
         };
-        let write = caller.call(invocation, async {
-            let written = client.put_with(name(key), version.to_string(), options);
-            let token = written.await?.receipt.session_token;
-            Ok(Response::Done(
-                json!({"value": version, "version": version}),
-                token,
-            ))
-        });
-        if let Some(token) = write.await {
-            caller.save_token(&token);
-        }
+        let client = caller.client(RANDOM_NODE_PERCENT);
+        write_version(
+            caller,
+            client,
+            key,
+            self.versions.next(key),
+            second,
+            options,
+        )
+        .await
     }
 }
 
@@ -122,16 +129,15 @@ impl Workload for Sessions {
 
     async fn step(&self, caller: &mut Caller) {
         // Each new process gets a new key, because the old process's pending write may still take effect.
-        let own = caller.process();
-        let random_key = if caller.random.percent(OWN_PERCENT) {
-            None
-        } else {
-            self.versions.random_key(&mut caller.random)
-        };
-        match random_key {
+        let own = caller.process;
+        let random_key = self.versions.random_key(&mut caller.random);
+        let receipt = match random_key.filter(|_| !caller.random.percent(OWN_PERCENT)) {
             Some(key) => self.read(caller, key).await,
             None if caller.random.percent(50) => self.read(caller, own).await,
             None => self.write(caller, own).await,
+        };
+        if let Some(receipt) = receipt.filter(|it| !it.session_token.is_empty()) {
+            caller.token = receipt.session_token;
         }
     }
 

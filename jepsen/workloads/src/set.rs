@@ -3,101 +3,81 @@
 
 use async_trait::async_trait;
 use futures::TryStreamExt;
-use quorate_client::{Client, ClientError, ReadOptions, ScanOptions, TypedValue, WriteOptions};
+use quorate_client::{Client, ClientError, ScanOptions, TypedValue};
 use quorate_jepsen::{Model, Options};
-use quorate_types::{Copies, Ladder, Level};
+use quorate_types::Level;
 use serde_json::{Value as Json, json};
 
-use super::keys::Keys;
-use super::{Workload, for_reads};
-use crate::caller::{Caller, Invocation, Response, number};
+use crate::keys::PREFIX;
+use crate::requests::{ONE, number, put, read_at, write_at};
+use crate::{Caller, Keys, Response, Workload};
 
 const RANDOM_NODE_PERCENT: usize = 15;
-const PREFIX: &str = "element/";
-/// A small page size, so that scans have many pages.
-const PAGE_ROWS: u32 = 100;
 /// The key that holds all elements at eventual levels.
 const KEY: &str = "set";
 
 /// The `set` workload.
-pub(super) struct Set {
-    keys: Keys,
-    /// The eventual level, or `None` for linearizable.
-    eventual: Option<Level>,
+pub struct Set {
+    /// Its values are the elements.
+    pub keys: Keys,
+    /// Linearizable or eventual.
+    pub level: Level,
+    /// The page size. It should be small, so that scans have many pages.
+    pub page_rows: u32,
+}
+
+/// The `set-full` model with linearizable reads: no element may be lost, and no read may be stale.
+pub(crate) fn model_without_stale_reads() -> (Model, Options) {
+    let options = Options {
+        consistency: Some("linearizable".to_owned()),
+        ..Options::default()
+    };
+    (Model::SetFull, options)
 }
 
 impl Set {
-    pub(super) fn new(level: Option<Level>) -> Self {
-        Self {
-            keys: Keys::new(1, u64::MAX),
-            eventual: level.filter(Level::is_eventual),
-        }
-    }
-
     async fn add(&self, caller: &mut Caller) {
-        let client = caller.client(RANDOM_NODE_PERCENT);
-        let element = self.keys.value();
-        let invocation = Invocation {
-            f: "add",
-            key: None,
-            value: json!(element),
-        };
-        let level = self.eventual;
-        caller
-            .call(invocation, async {
-                let options = WriteOptions {
-                    ladder: level.map(Ladder::from),
-                    ..WriteOptions::default()
-                };
-                match level {
-                    Some(_) => {
-                        client.set_add(KEY, [element.to_string()], options).await?;
-                    }
-                    None => {
-                        let key = format!("{PREFIX}{element}");
-                        client.put_with(key, element.to_string(), options).await?;
-                    }
-                }
-                Ok(Response::Done(json!(element), ()))
-            })
-            .await;
+        let (client, element) = (caller.client(RANDOM_NODE_PERCENT), self.keys.value());
+        let add = caller.call("add", None, json!(element), async {
+            let options = write_at(self.level);
+            if self.level.is_eventual() {
+                client.set_add(KEY, [element.to_string()], options).await?;
+            } else {
+                put(&client, element, element, None, options).await?;
+            }
+            Ok(Response::Done(json!(element), ()))
+        });
+        add.await;
     }
 
-    async fn read(&self, caller: &mut Caller, level: Option<Level>) {
-        let client = caller.client(RANDOM_NODE_PERCENT);
-        let invocation = Invocation {
-            f: "read",
-            key: None,
-            value: Json::Null,
-        };
-        caller
-            .call(invocation, async {
-                let elements = match level {
-                    Some(level) => elements(&client, level).await?,
-                    None => scan(&client).await?,
-                };
-                Ok(Response::Done(json!(elements), ()))
-            })
-            .await;
+    async fn read(&self, caller: &mut Caller, eventual: Level) {
+        let client = caller.pinned_client(RANDOM_NODE_PERCENT);
+        let read = caller.call("read", None, Json::Null, async {
+            let elements = if self.level.is_eventual() {
+                elements(&client, eventual).await?
+            } else {
+                self.scan(&client).await?
+            };
+            Ok(Response::Done(json!(elements), ()))
+        });
+        read.await;
     }
-}
 
-async fn scan(client: &Client) -> Result<Vec<i64>, ClientError> {
-    let scan = client.scan_all(ScanOptions {
-        limit: PAGE_ROWS,
-        ..ScanOptions::prefix(PREFIX)
-    });
-    let entries: Vec<_> = scan.try_collect().await?;
-    Ok(entries.iter().map(|entry| number(&entry.value)).collect())
+    async fn scan(&self, client: &Client) -> Result<Vec<i64>, ClientError> {
+        let scan = client.scan_all(ScanOptions {
+            limit: self.page_rows,
+            read: read_at(self.level),
+            ..ScanOptions::prefix(PREFIX)
+        });
+        let entries: Vec<_> = scan.try_collect().await?;
+        let values = entries.iter().map(|entry| number(&entry.value));
+        // The simulator's liveness checks write 0, which is not an element.
+        Ok(values.filter(|element| *element != 0).collect())
+    }
 }
 
 async fn elements(client: &Client, level: Level) -> Result<Vec<i64>, ClientError> {
-    let options = ReadOptions {
-        ladder: Some(for_reads(level)),
-        ..ReadOptions::default()
-    };
-    let response = client.get_with(KEY, options).await?;
-    Ok(match response.typed {
+    Ok(match client.get_with(KEY, read_at(level)).await?.typed {
         Some(TypedValue::Set(elements)) => elements.iter().map(|element| number(element)).collect(),
         Some(TypedValue::Counter(_) | TypedValue::Map(_)) => vec![i64::MIN],
         None => Vec::new(),
@@ -110,23 +90,18 @@ impl Workload for Set {
         if caller.random.percent(85) {
             self.add(caller).await;
         } else {
-            self.read(caller, self.eventual).await;
+            self.read(caller, self.level).await;
         }
     }
 
     async fn finish(&self, caller: &mut Caller) {
-        let local = Level::eventual(Copies::One);
-        self.read(caller, self.eventual.map(|_| local)).await;
+        self.read(caller, ONE).await;
     }
 
     fn model(&self) -> (Model, Options) {
-        let options = Options {
-            consistency: match self.eventual {
-                Some(_) => None,
-                None => Some("linearizable".to_owned()),
-            },
-            ..Options::default()
-        };
-        (Model::SetFull, options)
+        if self.level.is_eventual() {
+            return (Model::SetFull, Options::default());
+        }
+        model_without_stale_reads()
     }
 }

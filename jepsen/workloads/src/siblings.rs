@@ -4,44 +4,29 @@
 use async_trait::async_trait;
 use quorate_client::{ReadOptions, WriteOptions};
 use quorate_jepsen::{Model, Options};
-use quorate_types::{Copies, Ladder, Level};
+use quorate_types::Ladder;
 use serde_json::{Value as Json, json};
 
-use super::keys::{Keys, name};
-use super::{Workload, for_reads};
-use crate::caller::{Caller, Invocation, LastRead, Response, numbers};
+use crate::requests::{ONE, numbers, put, read_at, write_at};
+use crate::{Caller, EventualLevels, Keys, LastRead, Response, Workload, name};
 
-const RANDOM_NODE_PERCENT: usize = 30;
+pub(crate) const RANDOM_NODE_PERCENT: usize = 30;
 
 /// The `siblings` workload.
-pub(super) struct Siblings {
-    keys: Keys,
-    level: Level,
-}
-
-impl Siblings {
-    pub(super) fn new(level: Option<Level>) -> Self {
-        Self {
-            keys: Keys::new(4, 60),
-            level: level.unwrap_or(Level::eventual(Copies::One)),
-        }
-    }
+pub struct Siblings {
+    /// The keys that all callers write.
+    pub keys: Keys,
+    /// The levels of reads and writes.
+    pub levels: EventualLevels,
 }
 
 /// Reads all values of a key, and saves them and their context for the next write.
-pub(super) async fn read(caller: &mut Caller, f: &str, key: i64, options: ReadOptions) {
+pub(crate) async fn read(caller: &mut Caller, f: &str, key: i64, options: ReadOptions) {
     let client = caller.client(RANDOM_NODE_PERCENT);
-    let invocation = Invocation {
-        f,
-        key: Some(key),
-        value: Json::Null,
-    };
-    let read = caller.call(invocation, async {
+    let read = caller.call(f, Some(key), Json::Null, async {
         let response = client.get_with(name(key), options).await?;
-        let values = numbers(&response);
-        let context = response.receipt.context;
-        let result = json!(values);
-        Ok(Response::Done(result, LastRead { values, context }))
+        let (values, context) = (numbers(&response), response.receipt.context);
+        Ok(Response::Done(json!(values), LastRead { values, context }))
     });
     if let Some(seen) = read.await {
         caller.last_reads.insert(key, seen);
@@ -49,7 +34,10 @@ pub(super) async fn read(caller: &mut Caller, f: &str, key: i64, options: ReadOp
 }
 
 /// Writes or deletes a key with the context of its last read. Returns whether it definitely succeeded.
-pub(super) async fn write(
+///
+/// It always has a request ID. Without one, another coordinator would give a lost write a second dot, which a
+/// caller that has seen only the first would not replace.
+pub(crate) async fn write(
     caller: &mut Caller,
     f: &str,
     key: i64,
@@ -62,32 +50,18 @@ pub(super) async fn write(
         Some(value) => json!({"value": value, "context": seen.values}),
         None => json!({"context": seen.values}),
     };
-    let invocation = Invocation {
-        f,
-        key: Some(key),
-        value: invoked.clone(),
-    };
     let options = WriteOptions {
-        ladder: Some(ladder),
         context: Some(seen.context),
-        ..WriteOptions::default()
+        ..write_at(ladder)
     };
-    caller
-        .call(invocation, async {
-            match value {
-                Some(value) => {
-                    client
-                        .put_with(name(key), value.to_string(), options)
-                        .await?;
-                }
-                None => {
-                    client.delete_with(name(key), options).await?;
-                }
-            }
-            Ok(Response::Done(invoked, ()))
-        })
-        .await
-        .is_some()
+    let write = caller.call(f, Some(key), invoked.clone(), async {
+        match value {
+            Some(value) => _ = put(&client, key, value, None, options).await?,
+            None => _ = client.delete_with(name(key), options).await?,
+        }
+        Ok(Response::Done(invoked, ()))
+    });
+    write.await.is_some()
 }
 
 #[async_trait]
@@ -99,27 +73,17 @@ impl Workload for Siblings {
 
     async fn step(&self, caller: &mut Caller) {
         let key = self.keys.key(&mut caller.random);
-        let options = ReadOptions {
-            ladder: Some(for_reads(self.level)),
-            ..ReadOptions::default()
-        };
+        let level = self.levels.pick(&mut caller.random);
         match caller.random.below(100) {
-            0..45 => read(caller, "read", key, options).await,
-            45..90 => {
-                let value = Some(self.keys.value());
-                write(caller, "write", key, value, self.level.into()).await;
-            }
-            _ => _ = write(caller, "delete", key, None, self.level.into()).await,
+            0..45 => read(caller, "read", key, read_at(level)).await,
+            45..90 => _ = write(caller, "write", key, Some(self.keys.value()), level.into()).await,
+            _ => _ = write(caller, "delete", key, None, level.into()).await,
         }
     }
 
     async fn finish(&self, caller: &mut Caller) {
         for key in self.keys.used() {
-            let options = ReadOptions {
-                ladder: Some(Level::eventual(Copies::One).into()),
-                ..ReadOptions::default()
-            };
-            read(caller, "final-read", key, options).await;
+            read(caller, "final-read", key, read_at(ONE)).await;
         }
     }
 

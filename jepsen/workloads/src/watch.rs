@@ -5,31 +5,28 @@
 //!
 //! In the negative control, watchers resume from the present instead.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::Mutex;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use quorate_client::{
     Client, ClientError, WatchBatch, WatchEvent, WatchKind, WatchOptions, WatchPosition,
 };
 use quorate_jepsen::{Model, Options};
-use quorate_types::Revision;
+use quorate_types::{RangeId, Revision};
 use serde_json::{Value as Json, json};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
 
-use super::Workload;
-use super::keys::{Keys, name};
-use crate::caller::{Caller, Invocation, Response, number, problem};
+use crate::{Caller, Keys, Response, Workload, number, problem};
 
 const RANDOM_NODE_PERCENT: usize = 15;
 /// One in this many callers is a watcher.
 const CALLERS_PER_WATCHER: usize = 4;
-const PREFIX: &str = "key/";
-const ACTIVE_KEYS: u64 = 12;
-const CALLS_PER_KEY: u64 = 1000;
+const PREFIX: &str = "watched-";
 const DELETES_PERCENT: usize = 25;
 /// The percentage of a watcher's steps that close and resume its watch.
 const RESUME_PERCENT: usize = 4;
@@ -38,23 +35,40 @@ const STEP_TIMEOUT: Duration = Duration::from_millis(60);
 /// Maximum time after recovery for a watcher to receive all acknowledged writes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between a watch's progress notifications.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(300);
 /// The first ID of the watchers that start after the load has ended.
 const FIRST_LATE_WATCHER: usize = 1_000_000;
 /// Maximum batches buffered for a watcher. Further ones wait on the server.
 const BATCHES_MAX: usize = 64;
 
+/// The name of a watched key in the store.
+pub fn watched_key(key: i64) -> String {
+    format!("{PREFIX}{key}")
+}
+
+/// How watchers resume, and which order they expect.
+#[derive(Clone, Copy, Debug)]
+pub struct WatchSettings {
+    /// False in the negative control.
+    pub resumes_from_positions: bool,
+    /// The history has each event's key in place of its range. Set it if ranges may split or merge.
+    pub by_key: bool,
+    /// Per-range watchers check the order within a range. The parts of a merged range catch up one after another.
+    pub checks_range_order: bool,
+    /// Other watchers check the order across ranges, which release 0.3.0 does not keep.
+    pub checks_total_order: bool,
+}
+
 /// The `watch` workload.
-pub(super) struct Watch {
-    resumes_from_positions: bool,
-    by_key: bool,
+pub struct Watch {
     keys: Keys,
+    settings: WatchSettings,
     /// The revision of the write that precedes the first call.
     first: AtomicU64,
     /// The highest revision that was acknowledged.
     acknowledged: AtomicU64,
+    /// The watchers between their steps.
     watchers: Mutex<BTreeMap<usize, Watcher>>,
-    violations: Mutex<Vec<String>>,
 }
 
 /// A watcher, which has the same number as its caller.
@@ -63,20 +77,20 @@ struct Watcher {
     client: Client,
     /// The revision to start from; `None` starts from the present.
     from: Option<Revision>,
-    has_started: bool,
     /// The active watch; `None` if it must be started or resumed.
     active: Option<ActiveWatch>,
+    /// Empty until the watch has started.
     positions: Vec<WatchPosition>,
     complete: Revision,
+    /// The last revision received: by range for a per-range watcher, or else under `None`.
+    last_revisions: BTreeMap<Option<RangeId>, Revision>,
 }
 
 /// An active watch and the task that reads it.
 struct ActiveWatch {
-    batches: mpsc::Receiver<Batch>,
+    batches: mpsc::Receiver<Result<(WatchBatch, Vec<WatchPosition>), ClientError>>,
     reading: JoinHandle<()>,
 }
-
-type Batch = Result<(WatchBatch, Vec<WatchPosition>), ClientError>;
 
 impl Drop for ActiveWatch {
     fn drop(&mut self) {
@@ -84,9 +98,36 @@ impl Drop for ActiveWatch {
     }
 }
 
-impl ActiveWatch {
-    async fn begin(client: &Client, options: WatchOptions) -> Result<ActiveWatch, ClientError> {
-        let mut watch = client.watch(options).await?;
+impl Watcher {
+    fn new(number: usize, client: Client, from: Option<Revision>) -> Self {
+        Self {
+            number,
+            client,
+            from,
+            active: None,
+            positions: Vec::new(),
+            complete: Revision::ZERO,
+            last_revisions: BTreeMap::new(),
+        }
+    }
+
+    fn is_per_range(&self) -> bool {
+        self.number % 3 == 1
+    }
+
+    async fn open(&mut self, uses_positions: bool) -> Result<(), ClientError> {
+        let options = WatchOptions {
+            from: self.from,
+            positions: Vec::from_iter(self.positions.iter().filter(|_| uses_positions).cloned()),
+            progress_interval: Some(PROGRESS_INTERVAL),
+            ..WatchOptions::prefix(PREFIX)
+        };
+        let mut watch = if self.is_per_range() {
+            self.client.watch_per_range(options).await?
+        } else {
+            self.client.watch(options).await?
+        };
+        self.positions = watch.positions();
         let (sender, batches) = mpsc::channel(BATCHES_MAX);
         let reading = tokio::spawn(async move {
             loop {
@@ -98,31 +139,7 @@ impl ActiveWatch {
                 }
             }
         });
-        Ok(ActiveWatch { batches, reading })
-    }
-}
-
-impl Watcher {
-    fn new(number: usize, client: Client, from: Option<Revision>) -> Self {
-        Self {
-            number,
-            client,
-            from,
-            has_started: false,
-            active: None,
-            positions: Vec::new(),
-            complete: Revision::ZERO,
-        }
-    }
-
-    async fn begin(&mut self, positions: Vec<WatchPosition>) -> Result<(), ClientError> {
-        let options = WatchOptions {
-            from: self.from,
-            positions,
-            progress_interval: Some(PROGRESS_INTERVAL),
-            ..WatchOptions::prefix(PREFIX)
-        };
-        self.active = Some(ActiveWatch::begin(&self.client, options).await?);
+        self.active = Some(ActiveWatch { batches, reading });
         Ok(())
     }
 
@@ -132,11 +149,9 @@ impl Watcher {
         until: Instant,
     ) -> Option<Result<Vec<WatchEvent>, ClientError>> {
         let batches = &mut self.active.as_mut()?.batches;
-        let batch = tokio::time::timeout_at(until.into(), batches.recv()).await;
-        match batch.ok()?? {
+        match timeout_at(until, batches.recv()).await.ok()?? {
             Ok((batch, positions)) => {
-                self.positions = positions;
-                self.complete = batch.complete;
+                (self.positions, self.complete) = (positions, batch.complete);
                 Some(Ok(batch.events))
             }
             Err(error) => {
@@ -148,59 +163,53 @@ impl Watcher {
 }
 
 impl Watch {
-    /// Set `by_key` if ranges split or merge during the run.
-    pub(super) fn new(resumes_from_positions: bool, by_key: bool) -> Self {
+    /// Puts, deletes and watches `keys`.
+    pub fn new(keys: Keys, settings: WatchSettings) -> Self {
         Self {
-            resumes_from_positions,
-            by_key,
-            keys: Keys::new(ACTIVE_KEYS, CALLS_PER_KEY),
+            keys,
+            settings,
             first: AtomicU64::new(0),
             acknowledged: AtomicU64::new(0),
             watchers: Mutex::default(),
-            violations: Mutex::default(),
         }
     }
 
-    /// Formats an event for the history. Events are ordered within a range. If ranges split and merge,
-    /// they are ordered only per key, so the key is recorded in place of the range.
-    fn event_json(&self, event: &WatchEvent) -> Json {
+    /// Checks an event's order across keys, also after a reconnect, and formats it for the history.
+    fn receive(&self, caller: &Caller, watcher: &mut Watcher, event: &WatchEvent) -> Json {
+        let (range, is_checked) = if watcher.is_per_range() {
+            (Some(event.range), self.settings.checks_range_order)
+        } else {
+            (None, self.settings.checks_total_order)
+        };
+        let (id, revision) = (watcher.number, event.entry.revision);
+        let last = watcher.last_revisions.insert(range, revision);
+        if let Some(last) = last.filter(|last| is_checked && revision < *last) {
+            let violation = format!("watcher {id} received revision {revision} after {last}");
+            caller.harness.report_violation(violation);
+        }
         let key = event.entry.key.strip_prefix(PREFIX.as_bytes()).map(number);
         let value = (event.kind == WatchKind::Put).then(|| number(&event.entry.value));
-        let order_key = if self.by_key {
-            json!(key)
-        } else {
-            json!(event.range.0)
-        };
-        json!([order_key, event.entry.revision.0, key, value])
+        let range = Some(event.range.0 as i64);
+        let order_key = if self.settings.by_key { key } else { range };
+        json!([order_key, revision.0, key, value])
     }
 
     async fn write(&self, caller: &mut Caller) {
         let client = caller.client(RANDOM_NODE_PERCENT);
         let key = self.keys.key(&mut caller.random);
         if caller.random.percent(DELETES_PERCENT) {
-            let invocation = Invocation {
-                f: "delete",
-                key: Some(key),
-                value: Json::Null,
-            };
-            let delete = caller.call(invocation, async {
-                let deleted = client.delete(name(key)).await?;
-                let revision = (deleted.deleted > 0).then_some(deleted.revision);
+            let delete = caller.call("delete", Some(key), Json::Null, async {
+                let deleted = client.delete(watched_key(key)).await?;
                 self.acknowledge(deleted.revision);
-                let revision = revision.map(|revision| revision.0);
+                let revision = (deleted.deleted > 0).then_some(deleted.revision.0);
                 Ok(Response::Done(json!({"revision": revision}), ()))
             });
             delete.await;
             return;
         }
         let value = self.keys.value();
-        let invocation = Invocation {
-            f: "put",
-            key: Some(key),
-            value: json!(value),
-        };
-        let put = caller.call(invocation, async {
-            let written = client.put(name(key), value.to_string()).await?;
+        let put = caller.call("put", Some(key), json!(value), async {
+            let written = client.put(watched_key(key), value.to_string()).await?;
             self.acknowledge(written.revision);
             let recorded = json!({"value": value, "revision": written.revision.0});
             Ok(Response::Done(recorded, ()))
@@ -213,135 +222,74 @@ impl Watch {
         self.acknowledged.fetch_max(revision.0, Ordering::SeqCst);
     }
 
-    fn report_violation(&self, message: String) {
-        let mut breaches = self.violations.lock().expect("lock is not poisoned");
-        breaches.push(message);
-    }
-
-    fn take_watcher(&self, number: usize) -> Option<Watcher> {
-        let mut watchers = self.watchers.lock().expect("lock is not poisoned");
-        watchers.remove(&number)
-    }
-
-    fn take_any_watcher(&self) -> Option<Watcher> {
-        let mut watchers = self.watchers.lock().expect("lock is not poisoned");
-        watchers.pop_first().map(|(_, watcher)| watcher)
-    }
-
-    fn return_watcher(&self, watcher: Watcher) {
-        let mut watchers = self.watchers.lock().expect("lock is not poisoned");
-        watchers.insert(watcher.number, watcher);
-    }
-
     /// Starts or resumes a watch. Returns whether it is active.
     async fn begin(&self, caller: &mut Caller, watcher: &mut Watcher) -> bool {
         if watcher.active.is_some() {
             return true;
         }
-        if watcher.has_started {
-            let positions = if self.resumes_from_positions {
-                watcher.positions.clone()
-            } else {
-                Vec::new()
-            };
-            return match watcher.begin(positions).await {
-                Ok(()) => true,
-                // The next step tries again.
-                Err(error) if error.is_retryable() => false,
-                Err(error) => {
-                    let message = problem(&error);
-                    self.report_violation(format!("failed to resume a watch: {message}"));
-                    false
-                }
-            };
+        let from = watcher.from.map_or("now", |_| "beginning");
+        let invoked = json!({"watcher": watcher.number, "from": from});
+        let is_first = watcher.positions.is_empty();
+        let call = is_first.then(|| caller.begin("watch", None, invoked.clone()));
+        let response = match watcher.open(self.settings.resumes_from_positions).await {
+            Ok(()) => Response::Done(invoked, ()),
+            // The next step tries again.
+            Err(error) if error.is_retryable() => Response::Failed(problem(&error)),
+            Err(error) => {
+                let violation = format!("watcher {} was rejected: {error}", watcher.number);
+                caller.harness.report_violation(violation);
+                Response::Failed(problem(&error))
+            }
+        };
+        if let Some(call) = call {
+            caller.end(call, response);
         }
-        let from = match watcher.from {
-            Some(_) => "beginning",
-            None => "now",
-        };
-        let invocation = Invocation {
-            f: "watch",
-            key: None,
-            value: json!({"watcher": watcher.number, "from": from}),
-        };
-        let recorded = invocation.value.clone();
-        let begin = caller.call(invocation, async {
-            watcher.begin(Vec::new()).await?;
-            Ok(Response::Done(recorded, ()))
-        });
-        watcher.has_started = begin.await.is_some();
-        watcher.has_started
+        watcher.active.is_some()
     }
 
-    /// Records the events that a watcher receives in one step.
-    async fn events(&self, caller: &mut Caller, watcher: &mut Watcher) {
-        let invocation = watcher_invocation("events", watcher.number);
-        let until = Instant::now() + STEP_TIMEOUT;
-        let mut error = None;
-        caller
-            .call(invocation, async {
-                let mut recorded = Vec::new();
-                while recorded.is_empty() {
-                    match watcher.next_events(until).await {
-                        Some(Ok(events)) => {
-                            recorded.extend(events.iter().map(|event| self.event_json(event)))
-                        }
-                        Some(Err(failed)) => error = Some(failed),
-                        None => break,
-                    }
+    /// Records a watcher's events until it is complete up to `goal`, or none arrives before `until`.
+    async fn events(
+        &self,
+        caller: &mut Caller,
+        watcher: &mut Watcher,
+        f: &str,
+        until: Instant,
+        goal: impl Fn() -> Revision,
+    ) -> bool {
+        let call = caller.begin(f, None, json!({"watcher": watcher.number}));
+        // Evaluated now, to cover every write whose acknowledgement precedes this call in the history.
+        let (goal, mut recorded) = (goal(), Vec::new());
+        while watcher.complete < goal {
+            match watcher.next_events(until).await {
+                Some(Ok(events)) => {
+                    recorded.extend(events.iter().map(|it| self.receive(caller, watcher, it)));
                 }
-                Ok(Response::Done(
-                    json!({"watcher": watcher.number, "events": recorded}),
-                    (),
-                ))
-            })
-            .await;
-        if let Some(error) = error {
-            self.report_violation(format!("a watch ended unexpectedly: {}", problem(&error)));
+                Some(Err(error)) => {
+                    let violation =
+                        format!("watcher {} ended unexpectedly: {error}", watcher.number);
+                    caller.harness.report_violation(violation);
+                }
+                None => break,
+            }
         }
+        let result = json!({"watcher": watcher.number, "events": recorded});
+        caller.end(call, Response::Done(result, ()));
+        watcher.complete >= goal
     }
 
     /// Records a watcher's events until it has caught up with all acknowledged writes.
-    async fn last_events(&self, caller: &mut Caller, watcher: &mut Watcher) {
+    async fn last_events(&self, caller: &mut Caller, mut watcher: Watcher) {
         let until = Instant::now() + CATCH_UP_TIMEOUT;
-        while !self.begin(caller, watcher).await && Instant::now() < until {
+        while !self.begin(caller, &mut watcher).await && Instant::now() < until {
             tokio::time::sleep(STEP_TIMEOUT).await;
         }
-        let invocation = watcher_invocation("last-events", watcher.number);
-        let mut failure = None;
-        caller
-            .call(invocation, async {
-                // This covers every write whose acknowledgement precedes this call in the history.
-                let goal = Revision(self.acknowledged.load(Ordering::SeqCst));
-                let mut recorded = VecDeque::new();
-                while watcher.complete < goal && failure.is_none() {
-                    match watcher.next_events(until).await {
-                        Some(Ok(events)) => {
-                            recorded.extend(events.iter().map(|event| self.event_json(event)))
-                        }
-                        Some(Err(error)) => failure = Some(problem(&error)),
-                        None => failure = Some(format!("timed out after {CATCH_UP_TIMEOUT:?}")),
-                    }
-                }
-                Ok(Response::Done(
-                    json!({"watcher": watcher.number, "events": recorded}),
-                    (),
-                ))
-            })
-            .await;
-        if let Some(reason) = failure {
+        let goal = || Revision(self.acknowledged.load(Ordering::SeqCst));
+        let events = self.events(caller, &mut watcher, "last-events", until, goal);
+        if !events.await || watcher.positions.is_empty() {
             let (number, complete) = (watcher.number, watcher.complete);
-            let message = "is stuck at revision";
-            self.report_violation(format!("watcher {number} {message} {complete}: {reason}"));
+            let violation = format!("watcher {number} is stuck at revision {complete}");
+            caller.harness.report_violation(violation);
         }
-    }
-}
-
-fn watcher_invocation(f: &str, watcher: usize) -> Invocation<'_> {
-    Invocation {
-        f,
-        key: None,
-        value: json!({"watcher": watcher}),
     }
 }
 
@@ -357,36 +305,36 @@ impl Workload for Watch {
         if caller.number % CALLERS_PER_WATCHER != 1 {
             return self.write(caller).await;
         }
-        let existing = self.take_watcher(caller.number);
+        let existing = self.watchers.lock().remove(&caller.number);
         let mut watcher =
             existing.unwrap_or_else(|| Watcher::new(caller.number, caller.failover_client(), None));
         if caller.random.percent(RESUME_PERCENT) {
             watcher.active = None;
         }
         if self.begin(caller, &mut watcher).await {
-            self.events(caller, &mut watcher).await;
+            let (until, goal) = (Instant::now() + STEP_TIMEOUT, || Revision(u64::MAX));
+            self.events(caller, &mut watcher, "events", until, goal)
+                .await;
         }
-        self.return_watcher(watcher);
+        self.watchers.lock().insert(watcher.number, watcher);
+    }
+
+    fn disconnect(&self, caller: &Caller) {
+        if let Some(watcher) = self.watchers.lock().get_mut(&caller.number) {
+            watcher.active = None;
+        }
     }
 
     async fn finish(&self, caller: &mut Caller) {
         // Write once more, so that there is a revision after all earlier writes.
         self.write(caller).await;
         let first = Some(Revision(self.first.load(Ordering::SeqCst)));
-        let mut late = Watcher::new(
-            FIRST_LATE_WATCHER + caller.number,
-            caller.failover_client(),
-            first,
-        );
-        self.last_events(caller, &mut late).await;
-        while let Some(mut watcher) = self.take_any_watcher() {
-            self.last_events(caller, &mut watcher).await;
+        let number = FIRST_LATE_WATCHER + caller.number;
+        let mut next = Some(Watcher::new(number, caller.failover_client(), first));
+        while let Some(watcher) = next {
+            self.last_events(caller, watcher).await;
+            next = self.watchers.lock().pop_first().map(|(_, watcher)| watcher);
         }
-    }
-
-    fn breaches(&self) -> Vec<String> {
-        let breaches = self.violations.lock().expect("lock is not poisoned");
-        breaches.clone()
     }
 
     fn model(&self) -> (Model, Options) {

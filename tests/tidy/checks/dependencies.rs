@@ -118,6 +118,15 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 24] = [
         &["quorate-types", "quorate-client", "quorate-jepsen"],
     ),
     (
+        "quorate-workloads",
+        &[
+            "quorate-types",
+            "quorate-proto",
+            "quorate-client",
+            "quorate-jepsen",
+        ],
+    ),
+    (
         "quorate-lab",
         &[
             "quorate-types",
@@ -125,6 +134,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 24] = [
             "quorate-client",
             "quorate-jepsen",
             "quorate-levels",
+            "quorate-workloads",
         ],
     ),
     (
@@ -142,6 +152,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 24] = [
             "quorate-client",
             "quorate-jepsen",
             "quorate-levels",
+            "quorate-workloads",
         ],
     ),
     (

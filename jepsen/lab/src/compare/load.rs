@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use quorate_workloads::Random;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -18,7 +19,6 @@ use super::sample::{Key, Moment, Sample, Side, Span};
 use super::sides::Sides;
 use super::target::{Call, Target};
 use crate::error::LabError;
-use crate::random::Random;
 
 /// The number of private keys of each write stream.
 const OWN_KEYS: usize = 2;

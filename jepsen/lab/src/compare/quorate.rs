@@ -11,6 +11,7 @@ use quorate_client::{
 };
 use quorate_jepsen::liveness::Service;
 use quorate_types::{Copies, Effect, KeyspaceOptions, Ladder, Level, Mode};
+use quorate_workloads::{numbers, problem};
 
 use super::http::Http;
 use super::options::ComparePlan;
@@ -19,7 +20,6 @@ use super::sample::{CallOutcome, Side};
 use super::self_report;
 use super::sides::Topology;
 use super::target::{Call, CallResult, FinalReadLevel, READINESS_PATHS, SelfReport, Target};
-use crate::caller::{numbers, problem};
 use crate::cluster::Cluster;
 use crate::error::LabError;
 use crate::hosts::Hosts;

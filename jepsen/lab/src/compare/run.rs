@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
+use quorate_workloads::Random;
 use tokio::sync::watch;
 
 use super::files::write_report;
@@ -18,7 +19,6 @@ use super::staleness::Ledger;
 use super::statistics::{FinalRead, Run};
 use super::target::{self, FinalReadLevel, Target};
 use crate::error::{LabError, unless_stopped};
-use crate::random::Random;
 use crate::results::Outcome;
 use crate::run::{RESULTS, prepare_output_dir, write_files};
 

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use quorate_workloads::Random;
+
 use super::options::{LeaderSide, PartitionShape};
 use super::sample::Side;
 use crate::error::LabError;
 use crate::hosts::Link;
-use crate::random::Random;
 
 /// The cluster's membership and leader when the sides are chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]

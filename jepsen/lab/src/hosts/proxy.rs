@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use quorate_workloads::Random;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
@@ -23,7 +24,6 @@ use tokio::time::Instant;
 use super::{Hosts, Link, LinkFault, LinkFaults, PeerPort};
 use crate::error::LabError;
 use crate::ports::free_addresses;
-use crate::random::Random;
 
 const BUFFER_BYTES: usize = 64 << 10;
 /// Maximum chunks of a stream in flight at once.

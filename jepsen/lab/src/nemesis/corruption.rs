@@ -9,9 +9,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_workloads::Random;
+
 use super::runner::{FAULT_DURATION, NemesisRunner};
 use crate::error::LabError;
-use crate::random::Random;
 
 /// Maximum bits flipped per fault.
 const FLIPS_MAX: usize = 3;

@@ -4,8 +4,9 @@
 
 use std::collections::BTreeSet;
 
+use quorate_workloads::Random;
+
 use crate::hosts::Link;
-use crate::random::Random;
 
 /// A partition's blocked links and its description.
 #[derive(Clone, Debug, PartialEq, Eq)]

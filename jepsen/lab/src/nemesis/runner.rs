@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_workloads::Random;
 use serde_json::json;
 use tokio::sync::watch;
 
@@ -13,7 +14,6 @@ use super::{Fault, Nemesis};
 use crate::cluster::Cluster;
 use crate::error::LabError;
 use crate::plan::Plan;
-use crate::random::Random;
 use crate::record::Recorder;
 use crate::regions::region_of;
 use crate::schedule::{Schedule, ScheduledFault};

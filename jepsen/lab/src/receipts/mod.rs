@@ -1,10 +1,8 @@
 //! Checks the receipt of every response that a workload's clients receive.
 //!
-//! `claims` compares a receipt with its request. `staleness` compares its staleness bound with the
-//! writes that the lab saw acknowledged, on the lab's own clock.
+//! `quorate_workloads::claims` compares a receipt with its request. `staleness` compares its staleness bound
+//! with the writes that the lab saw acknowledged, on the lab's own clock.
 
-#[path = "../../../workloads/src/claims.rs"]
-mod claims;
 mod staleness;
 #[cfg(test)]
 mod tests;
@@ -13,7 +11,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use quorate_client::observer::{Exchange, Observer};
-use quorate_types::KeyspaceOptions;
+use quorate_types::{KeyspaceOptions, Level, Mode};
+use quorate_workloads::claims;
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -67,9 +66,17 @@ impl Observer for ReceiptChecker {
             None => Err("the response has no receipt".to_owned()),
             Some(receipt) => {
                 writes.record(exchange, receipt, Instant::now());
-                claims::check(exchange, receipt, &self.keyspace)
-                    .and_then(|()| writes.check(exchange, receipt))
-                    .map_err(|problem| format!("node {}: {problem}", receipt.node))
+                let default = (self.keyspace.mode != Mode::Eventual).then_some(Level::Linearizable);
+                let replication = self.keyspace.replication.into();
+                claims::check(
+                    exchange.request,
+                    exchange.rungs,
+                    receipt,
+                    default,
+                    replication,
+                )
+                .and_then(|()| writes.check(exchange, receipt))
+                .map_err(|problem| format!("node {}: {problem}", receipt.node))
             }
         };
         report.checked += 1;

@@ -71,7 +71,7 @@ fn delivered_level_must_be_the_reported_rung() {
     assert!(violations(&ladder, &claimed, 7).contains("stale was delivered"));
     assert!(violations(&[], &claimed, 7).contains("stale was delivered"));
     claimed.rung = 1;
-    assert!(violations(&ladder, &claimed, 7).contains("no earlier failure"));
+    assert!(violations(&ladder, &claimed, 7).contains("after 0 failures"));
     claimed.failed.push("no majority".to_owned());
     assert_eq!(violations(&ladder, &claimed, 7), "");
     assert!(violations(&ladder[1..], &claimed, 7).contains("no rung 1"));

@@ -2,17 +2,18 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, OnceLock};
 
 use async_trait::async_trait;
 use futures::future::join_all;
 use quorate_jepsen::{Model, Options};
+use quorate_workloads::{
+    Caller, Keys, LastRead, Response as CallResponse, Workload, append, bank, counter,
+};
 use serde_json::{Value as Json, json};
 
-use super::keys::Keys;
-use super::{Workload, WorkloadKind, WriteAudit, append, bank, counter};
-use crate::caller::{Caller, Came, Invocation, LastRead};
+use super::WorkloadKind;
 use crate::foreign::{BACKOFF, ClientPool, FINAL_READ_ATTEMPTS, ForeignStore, Response};
 
 /// The workloads that the adapter protocol covers.
@@ -28,8 +29,17 @@ const ONLY_KEY: i64 = 0;
 /// Registers from this key on are written once, so that no later write can hide a loss.
 const FIRST_WRITE_ONCE_KEY: i64 = 1_000_000_000;
 
+/// Counts of acknowledged writes after the final reads.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct WriteAudit {
+    /// Their key was absent.
+    pub(crate) lost: usize,
+    /// Their key could not be read.
+    pub(crate) unread: usize,
+}
+
 /// One of the [`SUPPORTED`] workloads.
-pub(super) struct Foreign {
+pub(crate) struct Foreign {
     store: ForeignStore,
     kind: WorkloadKind,
     model: (Model, Options),
@@ -40,12 +50,14 @@ pub(super) struct Foreign {
     lost: AtomicUsize,
     /// The run's output directory.
     dir: PathBuf,
+    /// One endpoint per node, once the workload is prepared.
+    endpoints: OnceLock<Vec<String>>,
     /// One client process per caller.
     clients: Mutex<HashMap<usize, ClientPool>>,
 }
 
 impl Foreign {
-    pub(super) fn new(
+    pub(crate) fn new(
         store: ForeignStore,
         kind: WorkloadKind,
         model: (Model, Options),
@@ -57,17 +69,19 @@ impl Foreign {
             kind,
             model,
             keys: Keys::new(4, 150),
+            endpoints: OnceLock::new(),
             clients: Mutex::default(),
             unread: Mutex::default(),
             lost: AtomicUsize::new(0),
         }
     }
 
-    fn client(&self, caller: usize, home: &str, endpoints: &[String]) -> ClientPool {
+    fn client(&self, caller: usize, home: usize) -> ClientPool {
+        let endpoints = self.endpoints.get().expect("the workload is prepared");
         let create = || {
             ClientPool::new(
                 self.store
-                    .client_config(self.kind, home, endpoints, &self.dir),
+                    .client_config(self.kind, &endpoints[home], endpoints, &self.dir),
                 1,
             )
         };
@@ -83,33 +97,26 @@ impl Foreign {
         value: Json,
     ) -> Option<Json> {
         let home = caller.select_home();
-        let client = self.client(caller.number, &home, caller.endpoints());
-        let invocation = Invocation {
-            f,
-            key,
-            value: value.clone(),
-        };
-        let mut is_served = true;
-        let work = async {
-            let response = client.call(f, key.unwrap_or(ONLY_KEY), value.clone()).await;
-            is_served = matches!(response, Response::Ok(_) | Response::Fail(None));
-            match response {
-                Response::Ok(result) => {
-                    let result = match (f, self.kind, result) {
-                        ("read", WorkloadKind::Set, Json::Null) => json!([]),
-                        ("read", WorkloadKind::Counter, Json::Null) => json!(0),
-                        ("read", WorkloadKind::Bank, Json::Null) => json!({}),
-                        ("read" | "txn", _, result) => result,
-                        _ => value,
-                    };
-                    Came::Done(result.clone(), result)
-                }
-                Response::Fail(None) => Came::Refused,
-                Response::Fail(Some(problem)) => Came::Failed(problem),
-                Response::Info(problem) => Came::Unknown(problem),
+        let client = self.client(caller.number, home);
+        let call = caller.begin(f, key, value.clone());
+        let response = client.call(f, key.unwrap_or(ONLY_KEY), value.clone()).await;
+        let is_served = matches!(response, Response::Ok(_) | Response::Fail(None));
+        let response = match response {
+            Response::Ok(result) => {
+                let result = match (f, self.kind, result) {
+                    ("read", WorkloadKind::Set, Json::Null) => json!([]),
+                    ("read", WorkloadKind::Counter, Json::Null) => json!(0),
+                    ("read", WorkloadKind::Bank, Json::Null) => json!({}),
+                    ("read" | "txn", _, result) => result,
+                    _ => value,
+                };
+                CallResponse::Done(result.clone(), result)
             }
+            Response::Fail(None) => CallResponse::Refused,
+            Response::Fail(Some(problem)) => CallResponse::Failed(problem),
+            Response::Info(problem) => CallResponse::Unknown(problem),
         };
-        let result = caller.record(invocation, work).await;
+        let result = caller.end(call, response);
         if !is_served {
             tokio::time::sleep(BACKOFF).await;
         }
@@ -171,15 +178,22 @@ impl Foreign {
             }
         }
     }
-}
 
-#[async_trait]
-impl Workload for Foreign {
-    async fn prepare_foreign(&self, endpoints: &[String], callers: usize) -> Result<(), String> {
+    /// What became of the writes that have a key of their own.
+    pub(crate) fn write_audit(&self) -> WriteAudit {
+        WriteAudit {
+            lost: self.lost.load(Ordering::Relaxed),
+            unread: self.unread.lock().expect("lock is not poisoned").len(),
+        }
+    }
+
+    /// Starts the store's clients and writes its initial data, or describes why that failed.
+    pub(crate) async fn start(&self, endpoints: Vec<String>, callers: usize) -> Result<(), String> {
+        let nodes = self.endpoints.get_or_init(|| endpoints).len();
         // Start each process with a read, so that slow startups do not use up the run's time.
         let mut reads = Vec::new();
         for caller in 0..callers {
-            let client = self.client(caller, &endpoints[caller % endpoints.len()], endpoints);
+            let client = self.client(caller, caller % nodes);
             let (f, value) = match self.kind {
                 WorkloadKind::Append => ("txn", json!([["r", ONLY_KEY, null]])),
                 _ => ("read", Json::Null),
@@ -192,7 +206,7 @@ impl Workload for Foreign {
         }
         let accounts =
             (0..bank::ACCOUNTS_MIN).map(|account| (account.to_string(), bank::INITIAL_BALANCE));
-        let client = self.client(0, &endpoints[0], endpoints);
+        let client = self.client(0, 0);
         let result = client
             .call("init", ONLY_KEY, accounts.collect())
             .await
@@ -201,7 +215,10 @@ impl Workload for Foreign {
             .map(drop)
             .map_err(|problem| format!("the call `init` failed: {problem}"))
     }
+}
 
+#[async_trait]
+impl Workload for Foreign {
     async fn step(&self, caller: &mut Caller) {
         let random = &mut caller.random;
         let (f, value) = match self.kind {
@@ -249,13 +266,6 @@ impl Workload for Foreign {
             _ => {
                 self.final_read(caller, "read", None, Json::Null).await;
             }
-        }
-    }
-
-    fn write_audit(&self) -> WriteAudit {
-        WriteAudit {
-            lost: self.lost.load(Ordering::Relaxed),
-            unread: self.unread.lock().expect("lock is not poisoned").len(),
         }
     }
 

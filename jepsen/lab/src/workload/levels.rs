@@ -1,18 +1,16 @@
 //! Runs the workload of `quorate-levels` on the lab's cluster.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Instant;
 
 use async_trait::async_trait;
 use quorate_client::{Client, ClientError};
 use quorate_jepsen::levels::{Call, Health, Period};
 use quorate_jepsen::{Model, Options};
 use quorate_levels::{Harness, Keyspace, Worker};
-use serde_json::{Value as Json, json};
-
-use super::Workload;
-use crate::caller::{Caller, ConnectionOptions};
-use crate::record::{CallOutcome, Event, Recorder};
+use quorate_workloads::{CallOutcome, Caller, Event, Workload};
+use serde_json::json;
 
 /// The share of the first caller's steps that split, merge or move a range.
 const RANGE_CHANGE_PERCENT: usize = 15;
@@ -22,6 +20,8 @@ const CYCLE_SECONDS: u64 = 40;
 /// The `levels` workload.
 pub(super) struct Levels {
     workload: Arc<quorate_levels::Workload>,
+    /// The time of the first step.
+    started: OnceLock<Instant>,
     /// The workers between their steps, by the number of their caller.
     workers: Mutex<BTreeMap<usize, Worker>>,
 }
@@ -30,14 +30,14 @@ impl Levels {
     pub(super) fn new() -> Self {
         Self {
             workload: Arc::new(quorate_levels::Workload::new(&Keyspace::OPTIONAL)),
+            started: OnceLock::new(),
             workers: Mutex::default(),
         }
     }
 
     fn worker(&self, caller: &mut Caller, has_converged: bool) -> Worker {
-        let harness = LabHarness {
-            connection: caller.connection.clone(),
-            recorder: caller.recorder.clone(),
+        let harness = LevelsHarness {
+            lab: caller.harness.clone(),
             has_converged,
         };
         Worker::new(
@@ -61,8 +61,8 @@ impl Workload for Levels {
             .expect("lock is not poisoned")
             .remove(&caller.number);
         let mut worker = idle.unwrap_or_else(|| self.worker(caller, false));
-        let changes_ranges =
-            caller.recorder.elapsed().as_secs() % CYCLE_SECONDS < CYCLE_SECONDS / 4;
+        let elapsed = self.started.get_or_init(Instant::now).elapsed();
+        let changes_ranges = elapsed.as_secs() % CYCLE_SECONDS < CYCLE_SECONDS / 4;
         if caller.number == 0 && changes_ranges && caller.random.percent(RANGE_CHANGE_PERCENT) {
             worker.change_ranges().await;
         } else {
@@ -83,50 +83,37 @@ impl Workload for Levels {
     }
 }
 
-struct LabHarness {
-    connection: ConnectionOptions,
-    recorder: Arc<Recorder>,
+struct LevelsHarness {
+    lab: Arc<dyn quorate_workloads::Harness>,
     has_converged: bool,
 }
 
 /// Each call is a process of its own, because the checker orders calls by time and session.
-fn event<'a>(call: &'a Call, value: &'a Json) -> Event<'a> {
+fn event(call: &Call) -> Event<'_> {
     let is_read = ["get", "typed-get", "scan", "query"].contains(&call.operation.as_str());
     Event {
-        process: json!(call.start_ns),
+        process: call.start_ns as i64,
         node: call.pinned_to.map(|node| node as usize),
         f: if is_read { "read" } else { &call.operation },
         key: None,
-        value,
+        value: json!(call),
     }
 }
 
-impl Harness for LabHarness {
+impl Harness for LevelsHarness {
     fn nodes(&self) -> Vec<u64> {
-        self.connection
-            .nodes
-            .iter()
-            .map(|node| *node as u64)
-            .collect()
+        self.lab.nodes().iter().map(|node| *node as u64).collect()
     }
 
     fn connect(&self, nodes: &[u64]) -> Client {
-        let all = self.nodes();
-        let indexes = nodes
-            .iter()
-            .filter_map(|node| all.iter().position(|it| it == node));
-        let client = self.connection.connect(
-            indexes
-                .map(|at| self.connection.endpoints[at].clone())
-                .collect(),
-        );
-        client.expect("these options already worked for the run's first client")
+        let nodes = Vec::from_iter(nodes.iter().map(|node| *node as usize));
+        self.lab.connect(&nodes)
     }
 
     fn period(&self) -> Period {
         let health = if self.has_converged {
             Health::Converged
-        } else if self.recorder.has_faults() {
+        } else if self.lab.has_faults() {
             // The pauses between faults are too short for a full recovery.
             Health::Faulty
         } else {
@@ -136,7 +123,7 @@ impl Harness for LabHarness {
     }
 
     fn begin(&self, call: &Call) {
-        self.recorder.invoke(&event(call, &json!(call)));
+        self.lab.begin(&event(call));
     }
 
     fn end(&self, mut call: Call) {
@@ -156,7 +143,6 @@ impl Harness for LabHarness {
             .failure
             .as_ref()
             .and_then(|it| it.message.split(':').next());
-        self.recorder
-            .end(&event(&call, &json!(call)), outcome, reason);
+        self.lab.end(&event(&call), outcome, reason);
     }
 }

@@ -1,59 +1,23 @@
-//! Workloads: the clients' operations, and the model that their history is checked against.
+//! The lab's workloads: their names, the levels and keyspaces that they support, and their parameters.
 //!
-//! A workload makes one call at a time for each caller ([`Workload::step`]), and the final reads after
-//! recovery ([`Workload::finish`]). Values are unique within a run. Keys are replaced regularly, so
-//! that each key's history stays short.
+//! Their operations are in `quorate-workloads` and `quorate-levels`.
 
-#[path = "../../../workloads/src/append.rs"]
-mod append;
-#[path = "../../../workloads/src/bank.rs"]
-mod bank;
-#[path = "../../../workloads/src/batch.rs"]
-mod batch;
-#[path = "../../../workloads/src/bounded.rs"]
-mod bounded;
-#[path = "../../../workloads/src/counter.rs"]
-mod counter;
-#[path = "../../../workloads/src/expiring.rs"]
-mod expiring;
-#[path = "../../../workloads/src/fence.rs"]
-mod fence;
 mod foreign;
-#[path = "../../../workloads/src/index.rs"]
-mod index;
-#[path = "../../../workloads/src/keys.rs"]
-mod keys;
-#[path = "../../../workloads/src/ladders.rs"]
-mod ladders;
-#[path = "../../../workloads/src/lease_lock.rs"]
-mod lease_lock;
 mod levels;
-#[path = "../../../workloads/src/lock.rs"]
-mod lock;
-#[path = "../../../workloads/src/mixed.rs"]
-mod mixed;
-#[path = "../../../workloads/src/register.rs"]
-mod register;
-#[path = "../../../workloads/src/sessions.rs"]
-mod sessions;
-#[path = "../../../workloads/src/set.rs"]
-mod set;
-#[path = "../../../workloads/src/siblings.rs"]
-mod siblings;
-#[path = "../../../workloads/src/watch.rs"]
-mod watch;
 
 use std::str::FromStr;
 use std::sync::Arc;
 
-use async_trait::async_trait;
-use quorate_client::{Client, ClientError};
-use quorate_jepsen::{Model, Options};
-use quorate_types::{
-    Ack, ConflictPolicy, Copies, KeyspaceOptions, Ladder, Level, Mode, Partitioning,
+use quorate_types::{ConflictPolicy, Copies, KeyspaceOptions, Ladder, Level, Mode, Partitioning};
+use quorate_workloads::index::{Index, Indexed};
+use quorate_workloads::lock::{GuardedList, Lock};
+use quorate_workloads::watch::{Watch, WatchSettings};
+use quorate_workloads::{
+    EventualLevels, Keys, Workload, append, bank, batch, bounded, counter, expiring, fence,
+    ladders, lease_lock, mixed, register, sessions, set, siblings,
 };
 
-use crate::caller::Caller;
+pub(crate) use self::foreign::{Foreign, WriteAudit};
 use crate::error::LabError;
 use crate::nemesis::Nemesis;
 use crate::plan::PlanOptions;
@@ -480,47 +444,70 @@ impl WorkloadKind {
         })
     }
 
-    /// Creates the workload.
+    /// Creates the workload for a Quorate cluster.
     pub(crate) fn create(self, options: &PlanOptions) -> Result<Arc<dyn Workload>, LabError> {
         let level = requested_level(options)?;
+        let eventual = level.filter(Level::is_eventual).map(EventualLevels::Only);
         let has_splits = options.nemeses.contains(&Nemesis::Split);
-        let native: Arc<dyn Workload> = match self {
-            Self::Register => Arc::new(register::Register::default()),
-            Self::Append => Arc::new(append::Append::default()),
-            Self::Batch => Arc::new(batch::Batch::default()),
+        let is_sound = !self.is_control();
+        let values = Keys::new(1, u64::MAX);
+        let list = |keys| GuardedList {
+            keys,
+            fenced: is_sound,
+        };
+        let registers = |calls_per_key| register::Register::new(Keys::new(4, calls_per_key));
+        let siblings = |calls_per_key| siblings::Siblings {
+            keys: Keys::new(4, calls_per_key),
+            levels: eventual.unwrap_or(EventualLevels::Only(Level::eventual(Copies::One))),
+        };
+        let index = |indexed| Arc::new(Index::new(indexed, false));
+        Ok(match self {
+            Self::Register => Arc::new(registers(150)),
+            Self::Append => Arc::new(append::Append(Keys::new(5, 120))),
+            Self::Batch => Arc::new(batch::Batch(Keys::new(4, 80))),
             Self::Bank | Self::BankControl => Arc::new(bank::Bank {
                 ranges: if has_splits { options.ranges } else { 1 },
-                is_atomic: self == Self::Bank,
+                is_atomic: is_sound,
             }),
-            Self::Set => Arc::new(set::Set::new(level)),
-            Self::Counter => Arc::new(counter::Counter::new(level)),
-            Self::Sessions => Arc::new(sessions::Sessions::new(level, true)),
-            Self::SessionsControl => Arc::new(sessions::Sessions::new(level, false)),
+            Self::Set => Arc::new(set::Set {
+                keys: values,
+                level: level.unwrap_or(Level::Linearizable),
+                page_rows: 100,
+            }),
+            Self::Counter => Arc::new(counter::Counter(level.unwrap_or(Level::Linearizable))),
+            Self::Sessions | Self::SessionsControl => {
+                Arc::new(sessions::Sessions::new(eventual, is_sound))
+            }
             Self::Bounded => Arc::new(bounded::Bounded::new(level)),
             Self::Expiring => Arc::new(expiring::Expiring::default()),
-            Self::Siblings => Arc::new(siblings::Siblings::new(level)),
-            Self::Mixed => Arc::new(mixed::Mixed::default()),
-            Self::Fence => Arc::new(fence::Fence::new(true)),
-            Self::FenceControl => Arc::new(fence::Fence::new(false)),
-            Self::Lock => Arc::new(lock::Lock::new(true)),
-            Self::LockControl => Arc::new(lock::Lock::new(false)),
-            Self::LeaseLock => Arc::new(lease_lock::LeaseLock::new(true)),
-            Self::LeaseLockControl => Arc::new(lease_lock::LeaseLock::new(false)),
-            Self::Watch => Arc::new(watch::Watch::new(true, has_splits)),
-            Self::WatchControl => Arc::new(watch::Watch::new(false, has_splits)),
-            Self::Index => Arc::new(index::Index::new(level, false)),
-            Self::IndexControl => Arc::new(index::Index::new(level, true)),
+            Self::Siblings => Arc::new(siblings(60)),
+            Self::Mixed => Arc::new(mixed::Mixed {
+                keys: Keys::new(4, 80),
+                levels: EventualLevels::Any,
+            }),
+            Self::Fence | Self::FenceControl => Arc::new(fence::Fence {
+                keys: values,
+                fenced: is_sound,
+            }),
+            Self::Lock | Self::LockControl => Arc::new(Lock::new(list(values))),
+            Self::LeaseLock | Self::LeaseLockControl => Arc::new(lease_lock::LeaseLock {
+                list: list(values),
+                uses_library: true,
+            }),
+            Self::Watch | Self::WatchControl => {
+                let settings = WatchSettings {
+                    resumes_from_positions: is_sound,
+                    by_key: has_splits,
+                    checks_range_order: is_sound && !has_splits,
+                    checks_total_order: is_sound && !options.nemeses.contains(&Nemesis::Upgrade),
+                };
+                Arc::new(Watch::new(Keys::new(12, 1_000), settings))
+            }
+            Self::Index if eventual.is_some() => index(Indexed::Siblings(siblings(100))),
+            Self::Index => index(Indexed::Registers(registers(100))),
+            Self::IndexControl => index(Indexed::Manual(registers(100))),
             Self::Ladders => Arc::new(ladders::Ladders::default()),
             Self::Levels => Arc::new(levels::Levels::new()),
-        };
-        Ok(match &options.foreign {
-            Some(store) => Arc::new(foreign::Foreign::new(
-                store.clone(),
-                self,
-                native.model(),
-                options.dir.clone(),
-            )),
-            None => native,
         })
     }
 }
@@ -547,68 +534,4 @@ fn requested_level(options: &PlanOptions) -> Result<Option<Level>, LabError> {
             Err(LabError::refused(message, "specify a single level"))
         }
     }
-}
-
-/// Counts of acknowledged writes after the final reads.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct WriteAudit {
-    /// Their key was absent.
-    pub(crate) lost: usize,
-    /// Their key could not be read.
-    pub(crate) unread: usize,
-}
-
-/// The operations that clients run.
-#[async_trait]
-pub(crate) trait Workload: Send + Sync {
-    /// Writes the initial data before the first call.
-    async fn prepare(&self, _client: &Client) -> Result<(), ClientError> {
-        Ok(())
-    }
-
-    /// Starts a third-party store's clients and writes its initial data, or describes why that failed.
-    async fn prepare_foreign(&self, _endpoints: &[String], _callers: usize) -> Result<(), String> {
-        Ok(())
-    }
-
-    /// Whether to retry unanswered attempts. Must be false if a retry could duplicate a write.
-    fn retries(&self) -> bool {
-        true
-    }
-
-    /// Makes one call.
-    async fn step(&self, caller: &mut Caller);
-
-    /// Makes one caller's final reads at its node, after the cluster has recovered.
-    async fn finish(&self, _caller: &mut Caller) {}
-
-    /// What became of the writes that have a key of their own.
-    fn write_audit(&self) -> WriteAudit {
-        WriteAudit::default()
-    }
-
-    /// Violations that the workload detected itself, because the history cannot show them.
-    fn breaches(&self) -> Vec<String> {
-        Vec::new()
-    }
-
-    /// Why the workload's own checks prove too little, if they do. This makes the run inconclusive.
-    fn evidence_gap(&self) -> Option<String> {
-        None
-    }
-
-    /// The model and options that the history is checked against.
-    fn model(&self) -> (Model, Options);
-}
-
-/// Converts a write level to a read level by dropping `strict` and `memory`, which apply only to writes.
-fn for_reads(level: Level) -> Ladder {
-    Ladder::from(match level {
-        Level::Eventual { copies, .. } => Level::Eventual {
-            copies,
-            strict: false,
-            ack: Ack::Disk,
-        },
-        Level::Linearizable | Level::Bounded(_) | Level::Session | Level::Stale => level,
-    })
 }

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientError, ClientOptions, ReadOptions, WriteOptions};
 use quorate_types::Ladder;
+use quorate_workloads::Random;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::Phase;
 use crate::cluster::Cluster;
 use crate::error::LabError;
-use crate::random::Random;
 use crate::regions::{REGIONS, region_of};
 use crate::workload::KEYSPACE;
 
