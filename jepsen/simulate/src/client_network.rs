@@ -129,23 +129,31 @@ impl ClientNetwork {
             () = &mut broken => return None,
             response = exchange => response,
         };
-        Some(response.map(|body| {
-            let open = Some((BodyStream::new(body), broken));
-            let frames = stream::unfold(open, async |open| {
-                let (mut frames, mut broken) = open?;
-                let frame = tokio::select! {
-                    biased;
-                    () = &mut broken => return Some((Err(connection_reset()), None)),
-                    frame = frames.next() => frame?,
-                };
-                Some((frame, Some((frames, broken))))
-            });
-            Body::new(StreamBody::new(frames.fuse()))
-        }))
+        Some(until_broken(response, broken))
     }
 }
 
-fn connection_reset() -> Status {
+/// Ends the body of a response with an error when its connection breaks.
+pub(crate) fn until_broken(
+    response: Response<Body>,
+    broken: BoxFuture<'static, ()>,
+) -> Response<Body> {
+    response.map(|body| {
+        let open = Some((BodyStream::new(body), broken));
+        let frames = stream::unfold(open, async |open| {
+            let (mut frames, mut broken) = open?;
+            let frame = tokio::select! {
+                biased;
+                () = &mut broken => return Some((Err(connection_reset()), None)),
+                frame = frames.next() => frame?,
+            };
+            Some((frame, Some((frames, broken))))
+        });
+        Body::new(StreamBody::new(frames.fuse()))
+    })
+}
+
+pub(crate) fn connection_reset() -> Status {
     Status::unavailable("connection reset")
 }
 

@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quorate_jepsen::history::operations;
-use quorate_jepsen::{Budget, Verdict, check};
-use serde_json::{Value as Json, json};
+use quorate_jepsen::{Budget, Model, Options, Verdict, check};
+use quorate_workloads::{CallOutcome, Event};
+use serde_json::Value as Json;
 
 use crate::trace::{CallLine, Trace};
 use crate::workload::Workload;
@@ -18,17 +19,6 @@ const MEMORY_MAX_BYTES: usize = 1 << 30;
 /// Histories are short, so a check's steps are not counted. A check gives up after polling its deadline this
 /// many times, which it does every few thousand steps.
 const DEADLINE_POLLS_MAX: u64 = 20_000;
-
-/// How a call ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CallOutcome {
-    /// The call took effect.
-    Ok,
-    /// The call did not take effect and never will.
-    Fail,
-    /// The call may or may not have taken effect.
-    Unknown,
-}
 
 /// A violation found in a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,28 +44,6 @@ impl Violation {
             key: key.map(|(keyspace, key)| format!("{keyspace}/{key}")),
             text,
             steps: Vec::new(),
-        }
-    }
-}
-
-/// An operation that a client invokes.
-#[derive(Clone, Debug)]
-pub(crate) struct Call {
-    pub(crate) client: u64,
-    pub(crate) f: &'static str,
-    /// The key, for a single-key call.
-    pub(crate) key: Option<i64>,
-    pub(crate) value: Json,
-}
-
-impl Call {
-    /// A call that does not target a single key.
-    pub(crate) fn keyless(client: u64, f: &'static str, value: Json) -> Call {
-        Call {
-            client,
-            f,
-            key: None,
-            value,
         }
     }
 }
@@ -113,46 +81,33 @@ impl Recorder {
         self.events.lock().ok
     }
 
-    pub(crate) fn begin(&self, call: &Call) {
-        self.event(call, "invoke", &call.value);
+    pub(crate) fn begin(&self, call: &Event<'_>) {
+        self.event(call, "invoke");
     }
 
-    pub(crate) fn end(&self, call: &Call, end: CallOutcome, value: &Json) {
-        let kind = match end {
-            CallOutcome::Ok => "ok",
-            CallOutcome::Fail => "fail",
-            CallOutcome::Unknown => "info",
-        };
-        self.event(call, kind, value);
-        self.events.lock().ok += u64::from(end == CallOutcome::Ok);
+    pub(crate) fn end(&self, call: &Event<'_>, outcome: CallOutcome) {
+        self.event(call, outcome.event_type());
+        self.events.lock().ok += u64::from(outcome == CallOutcome::Ok);
     }
 
-    fn event(&self, call: &Call, kind: &str, value: &Json) {
-        let Call { client, f, key, .. } = call;
+    fn event(&self, call: &Event<'_>, kind: &str) {
+        let Event { f, key, value, .. } = call;
+        let client = call.process as u64;
         let workload = self.workload.name();
         let key_suffix = key.map_or(String::new(), |key| format!(" {key}"));
         let mut events = self.events.lock();
         let text = format!("client {client} {kind} {workload} {f}{key_suffix} {value}");
         self.trace.call(&text, || CallLine {
             is_invocation: kind == "invoke",
-            client: *client,
+            client,
             key: match key {
                 Some(key) => format!("{}/key-{key}", self.workload.keyspace()),
                 None => self.workload.keyspace().to_owned(),
             },
             number: events.count + 1,
-            text: describe_call(call, kind, value),
+            text: describe_call(call, kind),
         });
-        let mut event = json!({
-            "index": events.count,
-            "process": client,
-            "type": kind,
-            "f": f,
-            "value": value,
-        });
-        if let Some(key) = key {
-            event["key"] = json!(key);
-        }
+        let event = call.to_json(events.count, kind);
         events.count += 1;
         events.lines.push_str(&event.to_string());
         events.lines.push('\n');
@@ -160,12 +115,16 @@ impl Recorder {
 
     /// Checks the history against the workload's model and returns the violations. If the checker cannot
     /// decide, the run is inconclusive.
-    pub(crate) fn check_history(&self, world: &World) -> Vec<Violation> {
+    pub(crate) fn check_history(
+        &self,
+        world: &World,
+        (model, options): (Model, Options),
+    ) -> Vec<Violation> {
         let lines = self.events.lock().lines.clone();
         // With fewer clients than workloads, some workloads have no client.
-        let Some((model, options)) = self.workload.model().filter(|_| !lines.is_empty()) else {
+        if lines.is_empty() {
             return Vec::new();
-        };
+        }
         let polls = std::cell::Cell::new(0_u64);
         let expired = || {
             polls.set(polls.get() + 1);
@@ -203,8 +162,8 @@ impl Recorder {
 }
 
 /// Describes a call's invocation or completion for the trace.
-fn describe_call(call: &Call, kind: &str, value: &Json) -> String {
-    let Call { f, key, .. } = call;
+fn describe_call(call: &Event<'_>, kind: &str) -> String {
+    let Event { f, key, value, .. } = call;
     let key = key.map_or(String::new(), |key| format!(" key-{key}"));
     let written = match value {
         Json::Object(fields) => {

@@ -3,7 +3,8 @@
 //! client operations, the faults and their timing, so a seed replays a run.
 //!
 //! Start at [`Plan::from_seed`], which derives a plan from a seed, and [`run`], which executes it. `world`
-//! runs a [`Cluster`] (`node` starts one node), `faults` injects faults, `workload` has the clients, and
+//! runs a [`Cluster`] (`node` starts one node), `faults` injects faults, `workload` has the clients, most of which
+//! run `quorate-workloads` through the client library and a `load_balancer`.
 //! `liveness` and `final_checks` check the cluster during and after faults. `receipts` compares every response
 //! with the `ground_truth`. `history` records and checks operations, `trace` records events
 //! as text and as one hash, and `shrink` minimizes a failing plan. `levels` is a scenario with its own
@@ -24,6 +25,7 @@ mod invariants;
 mod lasting_faults;
 mod levels;
 mod liveness;
+mod load_balancer;
 mod message;
 mod node;
 mod obligations;

@@ -12,12 +12,13 @@ use std::time::Duration;
 
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::causal::Dot;
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{Level, NodeId, RangeId};
+use quorate_workloads::claims;
 use tokio::time::Instant;
 
 pub(crate) use self::ledger::Ledger;
 use crate::node::node_index;
-use crate::request::{Failure, describe_request, format_level};
+use crate::request::{Failure, describe_request};
 use crate::situations::Situation;
 use crate::world::World;
 
@@ -38,19 +39,19 @@ pub(crate) struct Exchange<'a> {
 
 /// The keyspace and the consistency field of a request that has a level.
 pub(crate) fn target_of(request: &Request) -> Option<(&str, &v1::Consistency)> {
-    let (keyspace, consistency) = match request {
-        Request::Get(it) => (&it.keyspace, &it.consistency),
-        Request::Put(it) => (&it.keyspace, &it.consistency),
-        Request::Delete(it) => (&it.keyspace, &it.consistency),
-        Request::Scan(it) => (&it.keyspace, &it.consistency),
-        Request::Query(it) => (&it.keyspace, &it.consistency),
-        Request::Batch(it) => (&it.keyspace, &it.consistency),
-        Request::CompareAndSet(it) => (&it.keyspace, &it.consistency),
-        Request::Txn(it) => (&it.keyspace, &it.consistency),
-        Request::Update(it) => (&it.keyspace, &it.consistency),
+    let keyspace = match request {
+        Request::Get(it) => &it.keyspace,
+        Request::Put(it) => &it.keyspace,
+        Request::Delete(it) => &it.keyspace,
+        Request::Scan(it) => &it.keyspace,
+        Request::Query(it) => &it.keyspace,
+        Request::Batch(it) => &it.keyspace,
+        Request::CompareAndSet(it) => &it.keyspace,
+        Request::Txn(it) => &it.keyspace,
+        Request::Update(it) => &it.keyspace,
         _ => return None,
     };
-    Some((keyspace, consistency.as_ref()?))
+    Some((keyspace, claims::consistency_of(request)?))
 }
 
 impl Exchange<'_> {
@@ -87,13 +88,17 @@ impl Exchange<'_> {
         }
     }
 
-    /// Whether the client chose the revision to read, which may be older than any bound.
-    fn names_revision(&self) -> bool {
-        match self.request {
-            Request::Scan(it) => it.at_revision > 0,
-            Request::Query(it) => it.at_revision > 0,
-            _ => false,
-        }
+    /// When the first attempt that may have applied this write started.
+    fn first_started(&self) -> Instant {
+        let id = match self.request {
+            Request::Put(it) => it.request_id,
+            Request::Delete(it) => it.request_id,
+            Request::Batch(it) => it.request_id,
+            Request::CompareAndSet(it) => it.request_id,
+            Request::Txn(it) => it.request_id,
+            _ => None,
+        };
+        self.started - Duration::from_micros(id.and_then(|it| it.retry_age_us).unwrap_or(0))
     }
 
     /// The dot of an acknowledged write of the eventual store.
@@ -105,42 +110,6 @@ impl Exchange<'_> {
             _ => None,
         }
     }
-}
-
-/// The receipt must name a level that was requested, and meet that level's own bound. A request
-/// that names a revision may get no staleness.
-fn check_level(
-    requested: &v1::Consistency,
-    receipt: &v1::Receipt,
-    names_revision: bool,
-) -> Result<(), String> {
-    let name = |rung: &v1::Rung| {
-        format_level(&v1::Rung {
-            budget_ms: 0,
-            ..*rung
-        })
-    };
-    let (level, rung) = (receipt.level.unwrap_or_default(), receipt.rung as usize);
-    if requested.rungs.get(rung).map(name) != Some(name(&level)) || receipt.failed.len() != rung {
-        return Err(format!(
-            "level {} is not rung {rung} of the request",
-            name(&level)
-        ));
-    }
-    if level.level() == v1::Level::Bounded
-        && receipt
-            .staleness_ms
-            .map_or(!names_revision, |ms| ms > u64::from(level.staleness_max_ms))
-    {
-        return Err(format!(
-            "staleness {:?} ms exceeds the bound",
-            receipt.staleness_ms
-        ));
-    }
-    if !requested.session_token.is_empty() && receipt.session_token.is_empty() {
-        return Err("token of the session is missing".to_owned());
-    }
-    Ok(())
 }
 
 impl World {
@@ -170,8 +139,16 @@ impl World {
         self.reach_if(receipt.replayed, Situation::RetryDeduplicated);
         self.reach_if(receipt.rung > 0, Situation::LadderFellBack);
         self.reach_if(!receipt.stand_ins.is_empty(), Situation::StandInCounted);
-        check_level(requested, receipt, exchange.names_revision())?;
-        self.check_copies(exchange, keyspace, receipt)?;
+        // Workloads omit the level only in strong keyspaces.
+        let (default, replication) = (Level::Linearizable, self.plan.lowest_replication(keyspace));
+        claims::check(
+            exchange.request,
+            &requested.rungs,
+            receipt,
+            Some(default),
+            replication,
+        )?;
+        self.check_copies(exchange, receipt)?;
         if let (Request::Get(get), Ok(Response::Get(got))) = (exchange.request, exchange.result) {
             self.reach_if(!got.siblings.is_empty(), Situation::SiblingsRead);
             if !got.siblings.is_empty() && got.siblings.len() != receipt.siblings as usize {
@@ -188,31 +165,14 @@ impl World {
         Ok(())
     }
 
-    /// An eventual request must list as many distinct nodes as its level requires, and each must have taken
-    /// part.
-    fn check_copies(
-        &self,
-        exchange: &Exchange<'_>,
-        keyspace: &str,
-        receipt: &v1::Receipt,
-    ) -> Result<(), String> {
+    /// Each node that an eventual request counts must have taken part.
+    fn check_copies(&self, exchange: &Exchange<'_>, receipt: &v1::Receipt) -> Result<(), String> {
         let level = receipt.level.unwrap_or_default();
         if level.level() != v1::Level::Eventual {
             return Ok(());
         }
-        let replication = self.plan.lowest_replication(keyspace);
-        let required = match level.copies() {
-            v1::Copies::All => replication,
-            v1::Copies::Quorum => replication / 2 + 1,
-            _ => 1,
-        };
         let stand_ins = receipt.stand_ins.iter().filter(|_| !level.strict);
         let counted: BTreeSet<u64> = receipt.replicas.iter().chain(stand_ins).copied().collect();
-        if counted.len() < required {
-            return Err(format!(
-                "copies on nodes {counted:?} are fewer than {required}"
-            ));
-        }
         for id in counted {
             let at = node_index(NodeId(id));
             if self.truth.lock().horizon(at)[exchange.node] < exchange.started {
@@ -306,25 +266,5 @@ impl World {
             }
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::request::Level;
-
-    #[test]
-    fn a_silent_downgrade_is_rejected() {
-        let ladder = Level::Ladder.to_proto().unwrap();
-        let receipt = |rung| v1::Receipt {
-            level: Some(ladder.rungs[1]),
-            rung,
-            failed: vec!["timed out".to_owned(); rung as usize],
-            ..v1::Receipt::default()
-        };
-        assert_eq!(check_level(&ladder, &receipt(1), false), Ok(()));
-        assert!(check_level(&ladder, &receipt(0), false).is_err());
-        assert!(check_level(&Level::Linearizable.to_proto().unwrap(), &receipt(1), false).is_err());
     }
 }

@@ -20,14 +20,12 @@ pub(crate) const PROBE_KEY: i64 = -1;
 /// A node must respond at most this long after the deadline of a request.
 const OVERRUN_MAX: Duration = Duration::from_secs(3);
 /// Rows per page. It is small so that scans span many pages.
-const PAGE_ROWS: u32 = 7;
+pub(crate) const PAGE_ROWS: u32 = 7;
 
 /// The consistency level of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Level {
     Linearizable,
-    /// Linearizable, after the log has absorbed the eventual writes held by a majority of primaries.
-    Fenced,
     Eventual {
         copies: v1::Copies,
         strict: bool,
@@ -48,49 +46,11 @@ pub(crate) struct Failure {
     pub(crate) message: String,
     pub(crate) reason: Option<Reason>,
     pub(crate) may_have_effect: bool,
-    /// The handle with which `outcome` resolves it.
-    pub(crate) handle: Option<String>,
+    /// The error as a client receives it.
+    pub(crate) wire: Box<v1::Error>,
 }
 
-/// The outcome of a request.
-#[derive(Clone, Debug)]
-pub(crate) enum RequestResult<T> {
-    Done(T),
-    /// The request failed without effect.
-    Rejected,
-    Unknown,
-}
-
-impl<T> From<Result<T, Failure>> for RequestResult<T> {
-    fn from(result: Result<T, Failure>) -> Self {
-        match result {
-            Ok(response) => RequestResult::Done(response),
-            Err(failure) if failure.may_have_effect => RequestResult::Unknown,
-            Err(_) => RequestResult::Rejected,
-        }
-    }
-}
-
-/// The values that a read returned for a key.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ReadResult {
-    pub(crate) values: Vec<i64>,
-    pub(crate) context: Bytes,
-}
-
-/// A write's key, value and level, and its client's causal context.
-pub(crate) struct Write<'a> {
-    pub(crate) keyspace: &'static str,
-    pub(crate) key: i64,
-    /// `None` for a delete.
-    pub(crate) value: Option<i64>,
-    pub(crate) level: Level,
-    pub(crate) context: Option<&'a Bytes>,
-    /// The client's request ID. The write then applies at most once, though its outcome may be unknown.
-    pub(crate) request_id: Option<v1::RequestId>,
-}
-
-const LADDER_TIMEOUT: Duration = Duration::from_millis(300);
+const LADDER_TIMEOUT_MS: u32 = 300;
 
 impl std::fmt::Display for Level {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -117,51 +77,37 @@ impl Level {
     }
 
     pub(crate) fn to_proto(self) -> Option<v1::Consistency> {
-        let linearizable = v1::Rung {
-            level: v1::Level::Linearizable as i32,
-            ..v1::Rung::default()
-        };
-        let eventual = |copies: v1::Copies, strict| v1::Rung {
-            level: v1::Level::Eventual as i32,
-            copies: copies as i32,
-            strict,
-            ..v1::Rung::default()
-        };
-        let rungs = match self {
-            Level::Linearizable | Level::Fenced => vec![linearizable],
-            Level::Eventual { copies, strict } => vec![eventual(copies, strict)],
-            Level::Session => vec![v1::Rung {
-                level: v1::Level::Session as i32,
-                ..v1::Rung::default()
-            }],
-            Level::Bounded { staleness_ms } => vec![v1::Rung {
-                level: v1::Level::Bounded as i32,
-                staleness_max_ms: staleness_ms,
-                ..v1::Rung::default()
-            }],
-            Level::Stale => vec![v1::Rung {
-                level: v1::Level::Stale as i32,
-                ..v1::Rung::default()
-            }],
-            Level::Ladder => {
-                let budget_ms = LADDER_TIMEOUT.as_millis() as u32;
-                let first = v1::Rung {
-                    budget_ms,
-                    ..linearizable
-                };
-                vec![first, eventual(v1::Copies::One, false)]
+        let mut rung = v1::Rung::default();
+        match self {
+            Level::Linearizable => rung.set_level(v1::Level::Linearizable),
+            Level::Eventual { copies, strict } => {
+                rung.set_level(v1::Level::Eventual);
+                rung.set_copies(copies);
+                rung.strict = strict;
             }
-        };
+            Level::Ladder => {
+                rung.set_level(v1::Level::Linearizable);
+                rung.budget_ms = LADDER_TIMEOUT_MS;
+                let mut ladder = Level::ONE.to_proto()?;
+                ladder.rungs.insert(0, rung);
+                return Some(ladder);
+            }
+            Level::Session => rung.set_level(v1::Level::Session),
+            Level::Bounded { staleness_ms } => {
+                rung.set_level(v1::Level::Bounded);
+                rung.staleness_max_ms = staleness_ms;
+            }
+            Level::Stale => rung.set_level(v1::Level::Stale),
+        }
         Some(v1::Consistency {
-            fence: self == Level::Fenced,
-            rungs,
+            rungs: vec![rung],
             ..v1::Consistency::default()
         })
     }
 }
 
 pub(crate) fn encode_key(key: i64) -> Bytes {
-    Bytes::from(format!("key-{key}"))
+    quorate_workloads::name(key).into()
 }
 
 pub(crate) fn encode_value(value: i64) -> Bytes {
@@ -249,16 +195,6 @@ pub(crate) fn format_level(rung: &v1::Rung) -> String {
 }
 
 impl World {
-    /// Like [`World::serve`], for callers that need only the effect of a failure.
-    pub(crate) async fn send(
-        &self,
-        node: usize,
-        timeout: Duration,
-        request: Request,
-    ) -> RequestResult<Response> {
-        self.serve(node, timeout, request).await.into()
-    }
-
     /// Sends a request to the node at index `node`, and checks the receipt of its response.
     pub(crate) async fn serve(
         &self,
@@ -301,14 +237,20 @@ impl World {
         timeout: Duration,
         request: Request,
     ) -> Result<Response, Failure> {
-        let failure = |message: &str, may_have_effect| Failure {
+        let failure = |message: &str, effect: Effect| Failure {
             message: message.to_owned(),
-            may_have_effect,
-            ..Failure::default()
+            reason: None,
+            may_have_effect: effect != Effect::None,
+            wire: Box::new(v1::Error {
+                code: tonic::Code::Unavailable as u32,
+                message: message.to_owned(),
+                effect: effect.as_str().to_owned(),
+                ..v1::Error::default()
+            }),
         };
         let mut process = self
             .process(node)
-            .ok_or_else(|| failure("the node is not running", false))?;
+            .ok_or_else(|| failure("the node is not running", Effect::None))?;
         let served =
             tokio::time::timeout(timeout + OVERRUN_MAX, process.serve(request, timeout)).await;
         let served = served.map_err(|_| {
@@ -316,7 +258,7 @@ impl World {
                 "liveness: overdue response from node {}, {OVERRUN_MAX:?} after the deadline",
                 node + 1
             ));
-            failure("the node did not respond", true)
+            failure("the node did not respond", Effect::Unknown)
         })?;
         if let Some(Err(error @ GatewayError::ClockOffset { .. })) = &served
             && self.truth.lock().are_clocks_in_bounds()
@@ -327,12 +269,12 @@ impl World {
             ));
         }
         served
-            .ok_or_else(|| failure("the node stopped", true))?
+            .ok_or_else(|| failure("the node stopped", Effect::Unknown))?
             .map_err(|error| Failure {
                 message: chain(&error),
                 reason: error.reason(),
                 may_have_effect: error.effect() != Effect::None,
-                handle: v1::Error::from(error).metadata.remove("handle"),
+                wire: Box::new(error.into()),
             })
     }
 
@@ -374,90 +316,5 @@ impl World {
             self.report_inconclusive(format!("a final scan failed: {}", failure.message))
         })
         .ok()
-    }
-
-    pub(crate) async fn read(
-        &self,
-        node: usize,
-        (keyspace, key): (&'static str, i64),
-        level: Level,
-        timeout: Duration,
-    ) -> RequestResult<ReadResult> {
-        let request = Request::Get(get_request(keyspace, key, level));
-        match self.send(node, timeout, request).await {
-            RequestResult::Done(Response::Get(response)) => {
-                let entries = response.entry.into_iter().chain(response.siblings);
-                let mut values: Vec<i64> =
-                    entries.map(|entry| decode_value(&entry.value)).collect();
-                values.sort_unstable();
-                let context = response.receipt.unwrap_or_default().context;
-                RequestResult::Done(ReadResult { values, context })
-            }
-            RequestResult::Done(_) | RequestResult::Unknown => RequestResult::Unknown,
-            RequestResult::Rejected => RequestResult::Rejected,
-        }
-    }
-
-    pub(crate) async fn write(
-        &self,
-        node: usize,
-        write: Write<'_>,
-        timeout: Duration,
-    ) -> RequestResult<()> {
-        let consistency = write.level.to_proto();
-        let (keyspace, key) = (write.keyspace.to_owned(), encode_key(write.key));
-        let context = write.context.cloned();
-        let request = match write.value {
-            Some(value) => Request::Put(v1::PutRequest {
-                keyspace,
-                key,
-                value: encode_value(value),
-                consistency,
-                context,
-                request_id: write.request_id,
-                ..v1::PutRequest::default()
-            }),
-            None => Request::Delete(v1::DeleteRequest {
-                keyspace,
-                key,
-                consistency,
-                context,
-                request_id: write.request_id,
-                ..v1::DeleteRequest::default()
-            }),
-        };
-        match self.send(node, timeout, request).await {
-            RequestResult::Done(_) => RequestResult::Done(()),
-            RequestResult::Rejected => RequestResult::Rejected,
-            RequestResult::Unknown => RequestResult::Unknown,
-        }
-    }
-
-    /// Runs a compare-and-set. `Done(true)` means that the old value matched and the new one was written.
-    pub(crate) async fn compare_and_set(
-        &self,
-        node: usize,
-        (keyspace, key): (&'static str, i64),
-        (old, new): (Option<i64>, i64),
-        timeout: Duration,
-    ) -> RequestResult<bool> {
-        use v1::expect::State;
-        let state = match old {
-            None => State::Absent(true),
-            Some(old) => State::Value(encode_value(old)),
-        };
-        let request = Request::CompareAndSet(v1::CompareAndSetRequest {
-            keyspace: keyspace.to_owned(),
-            key: encode_key(key),
-            expect: Some(v1::Expect { state: Some(state) }),
-            value: encode_value(new),
-            consistency: Level::Linearizable.to_proto(),
-            ..v1::CompareAndSetRequest::default()
-        });
-        match self.send(node, timeout, request).await {
-            RequestResult::Done(Response::CompareAndSet(set)) => RequestResult::Done(set.succeeded),
-            RequestResult::Done(_) | RequestResult::Unknown => RequestResult::Unknown,
-            RequestResult::Rejected => RequestResult::Rejected,
-        }
     }
 }

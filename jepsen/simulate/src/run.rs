@@ -1,6 +1,7 @@
 //! Executes a plan deterministically, on a dedicated thread with a paused clock.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::simulate_in_thread;
@@ -8,9 +9,10 @@ use quorate_raft::seed_thread;
 use quorate_types::planted::{Bugs, plant_in_thread};
 use tokio::time::Instant;
 
+use crate::client_network::ClientNetwork;
 use crate::faults::{Fault, ScheduledFault, inject};
 use crate::final_checks::{await_recovery, rolling_restart};
-use crate::history::{Recorder, Violation};
+use crate::history::Violation;
 use crate::idle_faults::interrupt_idle_cluster;
 use crate::invariants::InvariantChecker;
 use crate::plan::Plan;
@@ -197,38 +199,43 @@ async fn run_and_check(world: &SharedWorld) -> (u64, Vec<Violation>) {
     if world.plan.checks_levels {
         return Box::pin(crate::levels::run(world)).await;
     }
-    let recorders = run_phases(world).await;
-    let violations = recorders.iter().flat_map(|it| it.check_history(world));
-    (
-        recorders.iter().map(Recorder::ok).sum(),
-        violations.collect(),
-    )
+    // The client library gets its clock and its random numbers from here.
+    let environment = ClientNetwork::new(world.plan.execution_seed, world.clock(0));
+    simulate_in_thread(Some(Arc::new(environment)));
+    let mut workers = Vec::new();
+    for work in &world.plan.workloads {
+        workers.push(Workers::prepare(world, *work).await);
+    }
+    run_phases(world, &mut workers).await;
+    let violations = workers.iter().flat_map(Workers::check_history);
+    (workers.iter().map(Workers::ok).sum(), violations.collect())
 }
 
 /// Runs the clients and faults, checks liveness, heals the cluster, and performs the final reads.
-async fn run_phases(world: &SharedWorld) -> Vec<Recorder> {
+async fn run_phases(world: &SharedWorld, workers: &mut [Workers]) {
     let plan = &world.plan;
+    let writes = || world.situations.lock().count(Situation::WriteAcknowledged);
+    let initial_writes = writes();
     let reaper = tokio::spawn(world.clone().reap());
     let inspector = plan.thorough.then(|| tokio::spawn(inspect(world.clone())));
     let faults = plan.faults.iter();
     let faults = faults.map(|fault| tokio::spawn(inject(world.clone(), *fault)));
     let faults: Vec<_> = faults.collect();
-    let mut workers = start_workloads(world);
+    start_clients(plan, workers);
     tokio::time::sleep(plan.time).await;
     faults.iter().for_each(tokio::task::JoinHandle::abort);
     if !plan.settings.stays_busy {
-        workers
-            .iter()
-            .for_each(|(clients, _)| clients.signal_stop());
+        workers.iter().for_each(Workers::signal_stop);
     }
     if plan.settings.checks_liveness {
         world.check_liveness().await;
     }
-    workers
-        .iter()
-        .for_each(|(clients, _)| clients.signal_stop());
-    for (clients, _) in &mut workers {
+    workers.iter().for_each(Workers::signal_stop);
+    for clients in &mut *workers {
         clients.join().await;
+    }
+    if initial_writes > 0 && writes() == initial_writes {
+        world.report_inconclusive("only the initial data was written".to_owned());
     }
     world.heal_all().await;
     if let Err(problem) = world.finish_replication_changes().await {
@@ -244,8 +251,8 @@ async fn run_phases(world: &SharedWorld) -> Vec<Recorder> {
     if let Some(inspector) = inspector {
         inspector.abort();
     }
-    for (worker, _) in &workers {
-        worker.finish(FINAL_CLIENTS).await;
+    for clients in workers {
+        clients.finish().await;
     }
     if world.violations().is_empty() {
         world.check_ledger().await;
@@ -261,27 +268,19 @@ async fn run_phases(world: &SharedWorld) -> Vec<Recorder> {
     {
         world.report_violation(format!("rolling restart: {problem}"));
     }
-    workers.into_iter().map(|(_, recorder)| recorder).collect()
 }
 
 /// The first ID of the clients that perform the final reads.
 pub(crate) const FINAL_CLIENTS: u64 = 1 << 32;
 
-fn start_workloads(world: &SharedWorld) -> Vec<(Workers, Recorder)> {
-    let plan = &world.plan;
-    let kinds = plan.workloads.len();
-    let share = |at: usize| (plan.clients + kinds - 1 - at) / kinds;
-    let mut first = 0;
-    let mut workers = Vec::new();
-    for (at, work) in plan.workloads.iter().enumerate() {
-        let (recorder, count) = (Recorder::new(*work, world.trace.clone()), share(at) as u64);
-        workers.push((
-            Workers::start(world, recorder.clone(), first, count),
-            recorder,
-        ));
+/// Divides the plan's clients among its workloads.
+fn start_clients(plan: &Plan, workers: &mut [Workers]) {
+    let (kinds, mut first) = (workers.len(), 0);
+    for (at, clients) in workers.iter_mut().enumerate() {
+        let count = (plan.clients + kinds - 1 - at) / kinds;
+        clients.start(first..first + count);
         first += count;
     }
-    workers
 }
 
 /// Checks all replicas periodically until one violates an invariant.

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use quorate_proto::v1;
 
 use quorate_types::{NodeId, RangeId};
+use quorate_workloads::watch::watched_key;
 use tokio::time::Instant;
 
 use crate::node::{Process, node_id};
 use crate::request::encode_key;
 use crate::workload::Workload;
-use crate::workload::watches::watched_key;
 use crate::world::World;
 
 /// Split keys are chosen below this number, among the keys that most runs use.
@@ -120,7 +120,7 @@ impl World {
         ) {
             let key = (key % SPLIT_KEYS) as i64;
             let key = if keyspace == Workload::Watches.keyspace() {
-                watched_key(key)
+                watched_key(key).into()
             } else {
                 encode_key(key)
             };

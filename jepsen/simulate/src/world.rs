@@ -34,8 +34,6 @@ use crate::plan::Plan;
 use crate::receipts::Ledger;
 use crate::situations::{Situation, Situations};
 use crate::trace::Trace;
-use crate::workload::Workload;
-use crate::workload::indexes::await_index;
 
 /// The keyspace that every cluster has. No workload uses it, so its range is idle.
 pub(crate) const DEFAULT_KEYSPACE: &str = "default";
@@ -227,10 +225,6 @@ impl World {
             world.restart(at).await;
         }
         world.create_keyspaces().await?;
-        // Other indexes are built during the workload. Uniqueness must be enforced from a known point on.
-        if world.plan.workloads.contains(&Workload::Unique) {
-            await_index(&world, 0, Workload::Unique).await?;
-        }
         Ok(world)
     }
 

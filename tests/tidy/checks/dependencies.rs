@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::repository::{lines_of, manifest, manifest_paths, relative, report, rust_files};
 
 /// The workspace crates that each crate may depend on, except in tests.
-const MAY_DEPEND_ON: [(&str, &[&str]); 24] = [
+const MAY_DEPEND_ON: [(&str, &[&str]); 25] = [
     ("quorate-types", &[]),
     ("quorate-allocator", &[]),
     ("quorate-platform", &[]),

@@ -150,7 +150,7 @@ impl World {
                 value,
                 expires,
                 node: exchange.node,
-                started: exchange.started,
+                started: exchange.first_started(),
                 acknowledged: receipt.map(|_| Instant::now()),
                 revision: receipt
                     .filter(|_| exchange.dot().is_none())

@@ -69,10 +69,11 @@ impl Client {
     }
 
     /// Adds an element to one field of a map and increments another. Sometimes removes the element again.
-    pub(super) async fn update_map(&mut self, key: i64) {
-        let (item, keys) = (self.value(), self.keys.clone());
-        let expect =
-            |change: &dyn Fn(&mut ExpectedMap)| change(keys.maps.0.lock().entry(key).or_default());
+    pub(super) async fn update_map(&mut self) {
+        let (key, item, shared) = (self.key(), self.value(), self.shared.clone());
+        let expect = |change: &dyn Fn(&mut ExpectedMap)| {
+            change(shared.maps.0.lock().entry(key).or_default())
+        };
         let elements = || Elements {
             elements: vec![encode_value(item)],
         };
@@ -105,8 +106,8 @@ impl Client {
     }
 
     /// Puts a value, often concurrently with the key's other values. The ledger checks which one wins.
-    pub(super) async fn put_latest(&mut self, key: i64) {
-        let (value, level) = (self.value(), self.any_write_level());
+    pub(super) async fn put_latest(&mut self) {
+        let (key, value, level) = (self.key(), self.value(), self.any_write_level());
         let context = self.rng.percent(50).then(Bytes::new);
         self.send(Request::Put(v1::PutRequest {
             context,

@@ -6,12 +6,12 @@ use quorate_proto::etcd::etcdserverpb::kv_server::Kv;
 use quorate_proto::etcd::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
 };
+use quorate_workloads::{LastRead, Response};
 use serde_json::{Value as Json, json};
 use tonic::Request;
 
 use super::Client;
-use crate::history::CallOutcome;
-use crate::request::{ReadResult, decode_value, encode_key, encode_value};
+use crate::request::{decode_value, encode_key, encode_value};
 use crate::situations::Situation;
 
 impl Client {
@@ -21,20 +21,21 @@ impl Client {
         request
     }
 
-    pub(super) async fn etcd_register(&mut self, key: i64) {
-        let at = self.node();
+    pub(super) async fn etcd_register(&mut self) {
+        let (key, at) = (self.key(), self.node());
         let Some(mut process) = self.world.process(at) else {
             return;
         };
         let kv = kv_service(process.gateway.clone(), self.keyspace().to_owned());
         if self.rng.percent(45) {
-            let call = self.call("read", key, Json::Null);
+            let call = self.caller.begin("read", Some(key), Json::Null);
             let request = self.etcd_request(RangeRequest {
                 key: encode_key(key),
                 ..RangeRequest::default()
             });
             let Some(Ok(response)) = process.run_while_alive(kv.range(request)).await else {
-                return self.end(&call, CallOutcome::Fail, &Json::Null);
+                self.caller.end(call, Response::<()>::Failed(String::new()));
+                return;
             };
             let values: Vec<i64> = response
                 .get_ref()
@@ -42,14 +43,12 @@ impl Client {
                 .iter()
                 .map(|it| decode_value(&it.value))
                 .collect();
-            self.end(&call, CallOutcome::Ok, &json!(values.first()));
-            self.seen.insert(
-                key,
-                ReadResult {
-                    values,
-                    ..ReadResult::default()
-                },
-            );
+            self.caller
+                .end(call, Response::Done(json!(values.first()), ()));
+            let context = Default::default();
+            self.caller
+                .last_reads
+                .insert(key, LastRead { values, context });
             return;
         }
         let new = self.value();
@@ -59,11 +58,12 @@ impl Client {
             ..PutRequest::default()
         };
         let (call, succeeded) = if let Some(old) = self
-            .seen
+            .caller
+            .last_reads
             .remove(&key)
             .and_then(|it| it.values.first().copied())
         {
-            let call = self.call("cas", key, json!([old, new]));
+            let call = self.caller.begin("cas", Some(key), json!([old, new]));
             let result = process
                 .run_while_alive(kv.txn(self.etcd_request(put_if_equal(old, put))))
                 .await;
@@ -72,21 +72,20 @@ impl Client {
                 result.and_then(Result::ok).map(|it| it.get_ref().succeeded),
             )
         } else {
-            let call = self.call("write", key, json!(new));
+            let call = self.caller.begin("write", Some(key), json!(new));
             let result = process
                 .run_while_alive(kv.put(self.etcd_request(put)))
                 .await;
             (call, result.and_then(Result::ok).map(|_| true))
         };
         // etcd's errors do not state whether a change took effect.
-        let outcome = match succeeded {
-            Some(true) => CallOutcome::Ok,
-            Some(false) => CallOutcome::Fail,
-            None => CallOutcome::Unknown,
+        let response = match succeeded {
+            Some(succeeded) => Response::done_if(succeeded, call.value.clone()),
+            None => Response::Unknown(String::new()),
         };
+        let is_acknowledged = self.caller.end(call, response).is_some();
         self.world
-            .reach_if(outcome == CallOutcome::Ok, Situation::WriteAcknowledged);
-        self.end(&call, outcome, &call.value);
+            .reach_if(is_acknowledged, Situation::WriteAcknowledged);
     }
 }
 

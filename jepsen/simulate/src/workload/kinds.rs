@@ -1,10 +1,18 @@
-//! The list of workloads, with the keyspace that each needs and the model that its history is checked against.
+//! The list of workloads, with the keyspace that each needs, and the parameters of those that the lab has too.
 
-use quorate_jepsen::{Model, Options};
+use std::sync::Arc;
+
 use quorate_proto::v1;
+use quorate_workloads::index::{Index, Indexed};
+use quorate_workloads::watch::{Watch, WatchSettings};
+use quorate_workloads::{
+    EventualLevels, Keys, append, batch, expiring, fence, lease_lock, lock, mixed, register,
+    sessions, set, siblings,
+};
 
 use super::{default_ttl, size_limits};
-use crate::request::Level;
+use crate::plan::Plan;
+use crate::request::{Level, PAGE_ROWS};
 use crate::settings::Settings;
 
 /// The workloads. Each uses its own keyspace.
@@ -247,37 +255,53 @@ impl Workload {
         }
     }
 
-    /// `None` if the workload records no history, because it or the ledger checks its responses.
-    pub(crate) fn model(self) -> Option<(Model, Options)> {
-        let model = match self {
-            Workload::Registers | Workload::Fences | Workload::Etcd | Workload::Unique => {
-                Model::CasRegister
+    /// The workload's implementation in `quorate-workloads`, if it has one.
+    pub(super) fn shared(
+        self,
+        plan: &Plan,
+        keys: Keys,
+    ) -> Option<Arc<dyn quorate_workloads::Workload>> {
+        let levels = if plan.corrupts_data() {
+            EventualLevels::Replicated
+        } else {
+            EventualLevels::Any
+        };
+        // Uniqueness must be enforced from a known point on. Other indexes are built during the workload.
+        let index = |indexed| Arc::new(Index::new(indexed, self != Workload::Unique));
+        let (level, page_rows) = (quorate_types::Level::Linearizable, PAGE_ROWS);
+        Some(match self {
+            Workload::Registers => Arc::new(register::Register::new(keys)),
+            Workload::Mixed => Arc::new(mixed::Mixed { keys, levels }),
+            Workload::Siblings => Arc::new(siblings::Siblings { keys, levels }),
+            Workload::Transactions => Arc::new(append::Append(keys)),
+            Workload::Sessions => Arc::new(sessions::Sessions::new(Some(levels), true)),
+            Workload::Watches => {
+                let settings = WatchSettings {
+                    resumes_from_positions: true,
+                    by_key: true,
+                    checks_range_order: !plan.splits_ranges(),
+                    checks_total_order: true,
+                };
+                Arc::new(Watch::new(keys, settings))
             }
-            Workload::Mixed | Workload::Index => Model::Mixed,
-            Workload::Siblings | Workload::EventualIndex => Model::Causal,
-            Workload::Transactions => Model::ListAppend,
-            Workload::Sessions | Workload::Expiring => Model::Sessions,
-            Workload::Watches => Model::Watch,
-            Workload::Locks | Workload::Outcomes | Workload::Sets => Model::SetFull,
-            Workload::Batches => Model::RwRegister,
-            Workload::Tokens
-            | Workload::Await
-            | Workload::Prefixes
-            | Workload::Maps
-            | Workload::LastWriteWins
-            | Workload::Counters
-            | Workload::Leases
-            | Workload::Quota
-            | Workload::Cache
-            | Workload::Sequential
-            | Workload::LargeValues => return None,
-        };
-        let options = Options {
-            independent: model == Model::CasRegister,
-            closed: matches!(self, Workload::Transactions | Workload::Batches),
-            consistency: (model == Model::SetFull).then(|| "linearizable".to_owned()),
-            ..Options::default()
-        };
-        Some((model, options))
+            Workload::Locks => Arc::new(lease_lock::LeaseLock {
+                list: lock::GuardedList { keys, fenced: true },
+                uses_library: false,
+            }),
+            Workload::Fences => Arc::new(fence::Fence { keys, fenced: true }),
+            Workload::Sets | Workload::Outcomes => Arc::new(set::Set {
+                keys,
+                level,
+                page_rows,
+            }),
+            Workload::Batches => Arc::new(batch::Batch(keys)),
+            Workload::Expiring => Arc::new(expiring::Expiring::default()),
+            Workload::Index => index(Indexed::Mixed(mixed::Mixed { keys, levels })),
+            Workload::EventualIndex => {
+                index(Indexed::Siblings(siblings::Siblings { keys, levels }))
+            }
+            Workload::Unique => index(Indexed::Unique(register::Register::new(keys))),
+            _ => return None,
+        })
     }
 }

@@ -26,7 +26,7 @@ impl Client {
         let keyspace = self.keyspace();
         let writes_ago = self.rng.below(RECENT_WRITES) as usize;
         let key = self.world.ledger.lock().recent_key(keyspace, writes_ago);
-        let Some(key) = key.filter(|_| self.recorder.workload().mode() != "eventual") else {
+        let Some(key) = key.filter(|_| self.shared.recorder.workload().mode() != "eventual") else {
             return;
         };
         let level = match self.rng.below(4) {

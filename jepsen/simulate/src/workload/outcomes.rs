@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use quorate_proto::v1::outcome_response::State;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_workloads::Response as Outcome;
 use serde_json::json;
 
 use super::Client;
-use crate::history::CallOutcome;
 use crate::request::{Level, put_request};
 use crate::situations::Situation;
 
@@ -17,38 +17,36 @@ const TIMEOUT_MAX_MILLIS: u64 = 16;
 
 impl Client {
     pub(super) async fn add_and_resolve(&mut self) {
-        if self.rng.percent(25) {
-            return self.element().await;
-        }
         let (element, at) = (self.value(), self.node());
-        let call = self.keyless_call("add", json!(element));
+        let call = self.caller.begin("add", None, json!(element));
         let request = Request::Put(v1::PutRequest {
             request_id: Some(self.next_request_id(at)),
             ..put_request(self.keyspace(), element, element, Level::Linearizable)
         });
         let timeout = Duration::from_millis(1 + self.rng.below(TIMEOUT_MAX_MILLIS));
         let outcome = match self.world.serve(at, timeout, request).await {
-            Ok(_) => CallOutcome::Ok,
-            Err(failure) if !failure.may_have_effect => CallOutcome::Fail,
-            Err(failure) => self
-                .resolve(failure.handle)
-                .await
-                .unwrap_or(CallOutcome::Unknown),
+            Ok(_) => Outcome::Done(json!(element), ()),
+            Err(failure) if !failure.may_have_effect => Outcome::Failed(failure.message),
+            Err(mut failure) => match self.resolve(failure.wire.metadata.remove("handle")).await {
+                Some(is_applied) => Outcome::done_if(is_applied, json!(element)),
+                None => Outcome::Unknown(failure.message),
+            },
         };
-        self.end(&call, outcome, &json!(element));
+        self.caller.end(call, outcome);
     }
 
-    async fn resolve(&mut self, handle: Option<String>) -> Option<CallOutcome> {
+    /// Whether the write was applied, if its range knows.
+    async fn resolve(&mut self, handle: Option<String>) -> Option<bool> {
         let request = Request::Outcome(v1::OutcomeRequest { handle: handle? });
         let Ok(Response::Outcome(response)) = self.send(request).await else {
             return None;
         };
-        let (outcome, situation) = match response.state() {
-            State::Applied => (CallOutcome::Ok, Situation::OutcomeApplied),
-            State::NotApplied => (CallOutcome::Fail, Situation::OutcomeNotApplied),
+        let (is_applied, situation) = match response.state() {
+            State::Applied => (true, Situation::OutcomeApplied),
+            State::NotApplied => (false, Situation::OutcomeNotApplied),
             State::TooOld | State::Unspecified => return None,
         };
         self.world.reach(situation);
-        Some(outcome)
+        Some(is_applied)
     }
 }

@@ -99,7 +99,10 @@ impl Client {
     /// Concurrently adds siblings of about the maximum size to a key. Once the run has written enough of them,
     /// writes small values, which the large ones must not hold up.
     pub(super) async fn put_large(&mut self) {
-        let (key, max_bytes) = (self.keys.newest(), self.world.plan.settings.value_max_bytes);
+        let (key, max_bytes) = (
+            self.shared.keys.newest(),
+            self.world.plan.settings.value_max_bytes,
+        );
         let sizes: Vec<u64> =
             if key as u64 <= LARGE_VALUES_MAX.min(LARGE_VALUES_MAX_BYTES / max_bytes) {
                 (0..WRITES_PER_LARGE_KEY)

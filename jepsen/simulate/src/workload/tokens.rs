@@ -1,10 +1,11 @@
 //! Workloads with session tokens: sessions that overwrite each other's keys, and `await`.
 
+use quorate_client::SESSION_BEGIN;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 
-use super::{Client, EMPTY_TOKEN, scattered};
+use super::{Client, scattered};
 use crate::node::node_id;
-use crate::request::{Level, RequestResult, encode_key, put_request};
+use crate::request::{Level, decode_value, encode_key, get_request, put_request};
 use crate::situations::Situation;
 
 /// Each key is written twice, by any sessions. Its second write comes this many writes after the first.
@@ -14,6 +15,18 @@ const WRITES_PER_TURN: usize = 4;
 const RANGES_MAX: usize = 3;
 
 impl Client {
+    pub(super) fn with_token(&self, level: Level) -> Option<v1::Consistency> {
+        let session_token = self.token.clone();
+        level.to_proto().map(|consistency| v1::Consistency {
+            session_token,
+            ..consistency
+        })
+    }
+
+    pub(super) fn update_token(&mut self, receipt: Option<v1::Receipt>) {
+        self.token = receipt.unwrap_or_default().session_token;
+    }
+
     /// Writes several keys. Splits a range while some node is unreachable, so that sessions later bring that node
     /// tokens of ranges that it does not know.
     pub(super) async fn use_session(&mut self) {
@@ -34,7 +47,7 @@ impl Client {
             .keyspace(self.keyspace())
             .map_or(0, |it| it.ranges.len());
         if (1..world.len().div_ceil(2)).contains(&unreachable) && ranges < RANGES_MAX {
-            let key = encode_key(scattered(self.keys.newest()));
+            let key = encode_key(scattered(self.shared.keys.newest()));
             world.request_split(process, self.keyspace(), key).await;
         }
     }
@@ -45,7 +58,7 @@ impl Client {
         let value = self.value();
         // Only the token of a short session lists its writes exactly.
         if self.rng.percent(10) {
-            self.token = EMPTY_TOKEN.into();
+            self.token = SESSION_BEGIN;
         }
         let key =
             value / (2 * OVERWRITE_DISTANCE) * OVERWRITE_DISTANCE + value % OVERWRITE_DISTANCE;
@@ -112,17 +125,16 @@ impl Client {
                 if level == Level::ONE && self.world.has_old_catalog(at) {
                     continue;
                 }
-                let timeout = self.random_timeout();
-                if let RequestResult::Done(read) = self
-                    .world
-                    .read(at, self.keyspace_and_key(key), level, timeout)
-                    .await
-                    && read.values != [value]
-                {
+                let get = Request::Get(get_request(self.keyspace(), key, level));
+                let Ok(Response::Get(got)) = self.send_to(at, get).await else {
+                    continue;
+                };
+                let entries = got.entry.iter().chain(&got.siblings);
+                let values = Vec::from_iter(entries.map(|entry| decode_value(&entry.value)));
+                if values != [value] {
                     self.report(format!(
-                        "unconverged key-{key}: {level} at node {} returns {:?} after await",
+                        "unconverged key-{key}: {level} at node {} returns {values:?} after await",
                         at + 1,
-                        read.values
                     ));
                 }
             }
