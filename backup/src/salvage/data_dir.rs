@@ -159,3 +159,30 @@ impl DataDir {
         Ok(replicas)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn copy_of_an_engine_file_keeps_its_holes() {
+        const LENGTH_BYTES: u64 = 16 << 20;
+        let temp = tempfile::tempdir().unwrap();
+        let (dir, copy) = (temp.path().join("node"), temp.path().join("copy"));
+        for part in ["log", "engine"] {
+            fs::create_dir_all(dir.join(part)).unwrap();
+        }
+        let file = File::create(dir.join("engine/file")).unwrap();
+        file.write_all_at(b"data", LENGTH_BYTES / 2).unwrap();
+        file.set_len(LENGTH_BYTES).unwrap();
+
+        // The empty log is rejected after the copy, so no engine changes the copied file.
+        assert!(DataDir::open(&dir, &copy).await.is_err());
+        let [original, copied] = [dir, copy].map(|root| root.join("engine/file"));
+        assert!(fs::read(original).unwrap() == fs::read(&copied).unwrap());
+        let allocated_bytes = fs::metadata(copied).unwrap().blocks() * 512;
+        assert!(allocated_bytes < LENGTH_BYTES / 4, "{allocated_bytes}");
+    }
+}
