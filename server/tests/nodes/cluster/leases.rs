@@ -243,6 +243,44 @@ fn a_put_that_races_with_a_revocation_leaves_no_key() {
     });
 }
 
+/// The first of the names `PREFIX00`, `PREFIX01`, ... whose range in `wide` none of `excluded` leads, and its
+/// leader.
+async fn led_by_another(world: &TestCluster, prefix: &str, excluded: &[usize]) -> (String, usize) {
+    for number in 0..100 {
+        let name = format!("{prefix}{number:02}");
+        let leader = world.leader("wide", &name).await;
+        if !excluded.contains(&leader) {
+            return (name, leader);
+        }
+    }
+    panic!("nodes {excluded:?} lead all ranges");
+}
+
+/// The revocation finds no key in the put's range, so the put must delete its own.
+#[test]
+fn a_put_that_commits_after_a_revocation_leaves_no_key() {
+    with_lease_keyspaces(47, |world| async move {
+        // Node 2 serves the revocation, and must not use the slow link.
+        let (home_key, home) = led_by_another(&world, "lease-", &[2]).await;
+        let (key, leader) = led_by_another(&world, "k", &[2, home]).await;
+        let lease = u64::from_be_bytes(home_key.as_bytes().try_into().unwrap());
+        grant(&world, "wide", lease, 60_000).await.unwrap();
+        // Delays the response that confirms the lease to the put.
+        let [from, to] = [home, leader].map(|at| world.nodes[at].node_id());
+        let delay = Duration::from_millis(100);
+        world.network.set_link_latency(from, to, delay);
+        let revoked = async {
+            tokio::time::sleep(delay / 5).await;
+            revoke(&world, "wide", lease).await
+        };
+        let put = put_with_lease(&world, leader, "wide", &key, lease);
+        let (put, deleted) = tokio::join!(put, revoked);
+        put.unwrap();
+        assert_eq!(deleted.unwrap(), 0, "the put committed too early");
+        assert_eq!(world.value(leader, "wide", &key).await, None);
+    });
+}
+
 #[test]
 fn a_change_of_leaders_shortens_no_lease() {
     with_lease_keyspaces(44, |world| async move {

@@ -56,8 +56,9 @@ fn a_put_whose_first_coordinator_is_lost_is_not_reported_as_failed() {
     assert_no_violations(3, Settings::default(), |world| async move {
         let primaries = world.primaries();
         let outside = world.stand_in();
-        for primary in &primaries {
-            world.network.block(node_id(*primary), node_id(outside));
+        // From all nodes, so that none relays the response.
+        for other in world.all().filter(|at| *at != outside) {
+            world.network.block(node_id(other), node_id(outside));
         }
         let level = "eventual:all,strict";
         // No request ID: with one, the gateway would not retry.
@@ -73,8 +74,10 @@ fn a_put_whose_first_coordinator_is_lost_is_not_reported_as_failed() {
             tokio::time::sleep(Duration::from_millis(200)).await;
             let result = world.read(primaries[0], KEY, ONE).await.unwrap();
             assert_eq!(result.texts(), ["value"]);
-            world.kill(primaries[0]);
-            world.kill(primaries[1]);
+            // With no primary left, the gateway's own attempt is refused, whichever it had chosen first.
+            for primary in &primaries {
+                world.kill(*primary);
+            }
             world.network.heal();
             tokio::time::sleep(Duration::from_secs(3)).await;
             // Requests sent to the killed nodes are lost too.
@@ -87,8 +90,11 @@ fn a_put_whose_first_coordinator_is_lost_is_not_reported_as_failed() {
             }
         };
         let (put, ()) = tokio::join!(put, breaking);
-        if let Outcome::Refused(reason) = put {
-            world.report_violation(format!("applied, but reported as failed: {reason}"));
+        match put {
+            // A coordinator's own error would state the three replicas that the level requires.
+            Outcome::Unknown(reason) => assert!(reason.contains("0 of the 1 "), "{reason}"),
+            Outcome::Refused(reason) => panic!("applied, but reported as failed: {reason}"),
+            Outcome::Done(_) => panic!("the response was not lost"),
         }
     });
 }
