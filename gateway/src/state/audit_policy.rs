@@ -11,6 +11,7 @@ use quorate_cluster::access::keys::Keys;
 use quorate_cluster::access::view::Requirement;
 use quorate_types::FieldError;
 use quorate_types::config_keys::{holds_history_value, overlapping_directories};
+use quorate_types::limits::KEY_MAX_BYTES;
 
 /// A destination for audit log lines.
 pub trait AuditSink: fmt::Debug + Send + Sync {
@@ -83,6 +84,10 @@ impl FromStr for AuditPolicy {
         let rule = |text: &str| {
             let (scope, audited) = text.rsplit_once('=').unwrap_or(("", text));
             let (keyspace, prefix) = scope.split_once('/').unwrap_or((scope, ""));
+            if prefix.len() > KEY_MAX_BYTES {
+                let problem = format!("a prefix is longer than {KEY_MAX_BYTES} bytes");
+                return Err(FieldError::new("audit", problem));
+            }
             Ok(Rule {
                 keyspace: (!keyspace.is_empty()).then(|| keyspace.to_owned()),
                 prefix: Bytes::copy_from_slice(prefix.as_bytes()),
@@ -194,6 +199,8 @@ mod tests {
         }
         assert!(!policy.should_log(&Requirement::User));
         assert!("weekly".parse::<AuditPolicy>().is_err());
+        let long = format!("orders/{}=all", "/".repeat(KEY_MAX_BYTES + 1));
+        assert!(long.parse::<AuditPolicy>().is_err());
         assert!("off".parse::<AuditPolicy>().unwrap().is_off());
     }
 }
