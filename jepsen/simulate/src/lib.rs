@@ -32,6 +32,8 @@ mod obligations;
 mod plan;
 mod receipts;
 mod regions;
+#[cfg(test)]
+mod regressions;
 mod replication;
 mod request;
 mod run;

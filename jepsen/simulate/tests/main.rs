@@ -1,7 +1,6 @@
 //! This crate's integration tests, in one binary so that they are linked only once.
 
 mod planted;
-mod regressions;
 mod scripted_faults;
 mod stories;
 mod sweep;

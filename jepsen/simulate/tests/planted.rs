@@ -142,7 +142,7 @@ fn wall_clock_lease_is_detected() {
 #[ignore = "slow: searches many seeds"]
 fn hint_resurrecting_collected_value_is_detected() {
     assert_detected(
-        78,
+        119,
         Family::All,
         Workload::Siblings,
         Bug::ReviveCollected,

@@ -4,7 +4,9 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 use quorate_seeds::seeds;
-use quorate_simulate::{Family, Options, Outcome, Plan, RunHandle, run};
+use quorate_simulate::{
+    Family, Options, Outcome, Plan, RunHandle, Setting, Situations, Workload, run,
+};
 
 fn run_seed(seed: u64, options: &Options) -> Outcome {
     let plan = Plan::from_seed(seed, options);
@@ -58,4 +60,35 @@ fn runs_are_deterministic() {
             once.stats, again.stats
         );
     }
+}
+
+/// A new leader waits out a read lease by the slowest clock that it knows, so a jump of its own is harmless.
+#[test]
+#[ignore = "slow: several seeds"]
+fn lease_reads_stay_linearizable_when_clocks_jump_past_the_bound() {
+    // Liveness is not checked, because a node rejects requests while its clock is wrong.
+    let settings = [
+        "lease-bound-millis=200",
+        "clock-error-millis=2500",
+        "liveness=0",
+        "ranges=1",
+    ];
+    let parse = |text| Setting::parse(text).unwrap_or_else(|problem| panic!("{problem}"));
+    let options = Options {
+        family: Family::Regions,
+        workloads: vec![Workload::Registers],
+        settings: settings.map(parse).into(),
+        ..Options::default()
+    };
+    let mut reached = Situations::default();
+    for seed in 0..4 {
+        let outcome = run_seed(seed, &options);
+        assert_eq!(outcome.problems, [""; 0], "seed {seed}");
+        reached.merge(&outcome.stats.situations);
+    }
+    assert!(
+        reached
+            .counts()
+            .any(|(name, count)| name == "read served by lease" && count > 0)
+    );
 }
