@@ -378,7 +378,11 @@ impl Scanner {
         let scan = Scan {
             keyspace: scan.keyspace,
             keys_only: true,
-            level: scan.level,
+            // A peer rejects the level `session` without a token.
+            level: match scan.level {
+                ReadLevel::Session => ReadLevel::Stale,
+                level => level,
+            },
             session: &Session::none(self.causality.binding(scan.keyspace)),
             context: scan.context.until(until),
         };

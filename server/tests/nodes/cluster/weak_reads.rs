@@ -123,6 +123,21 @@ fn ranges_without_a_common_revision_are_read_without_a_snapshot() {
 }
 
 #[test]
+fn a_session_scan_closes_a_recent_revision_in_the_ranges_of_other_nodes() {
+    with_cluster(679, |world| async move {
+        create(&world, hashed(8)).await;
+        let (replicas, _) = world.replicas(KEYSPACE, "a");
+        let node = (0..4).find(|node| !replicas.contains(node)).unwrap();
+        sleep(Duration::from_secs(20)).await;
+        let last = world.put(0, KEYSPACE, "y", &in_town("Rome")).await.revision;
+        // Long enough for the write's followers, but not for the idle ranges to follow it.
+        sleep(Duration::from_millis(50)).await;
+        let revisions = check_reads(&world, node, "session", 3).await;
+        assert!(revisions.iter().all(|at| *at >= last), "{revisions:?}");
+    });
+}
+
+#[test]
 fn a_replica_that_is_moving_in_reports_no_key_as_absent() {
     with_cluster(673, |world| async move {
         create(&world, v1::KeyspaceOptions::default()).await;
