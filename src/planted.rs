@@ -276,11 +276,6 @@ pub const SIMULATED: &[PlantedBug] = &[
         Bug::LyingSync,
     ),
     plant(
-        "calls-numbered-again",
-        "each incarnation reuses call numbers, and takes responses to earlier calls for its own",
-        Bug::ReuseCallNumbers,
-    ),
-    plant(
         "lease-by-wall-clock",
         "a leader trusts a confirmation for 40 ms of wall-clock time, which is unsafe if the clock jumps",
         Bug::LeaseByWallClock,

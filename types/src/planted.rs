@@ -58,8 +58,6 @@ pub enum Bug {
     FeedOverSnapshot,
     /// The revision counter of an etcd keyspace is not stored.
     ForgetRevisions,
-    /// A restarted node reuses the call numbers of its previous incarnation.
-    ReuseCallNumbers,
     /// A leader trusts a confirmation for the correct duration, but measures it with the wall clock.
     LeaseByWallClock,
     /// The log is purged up to the applied index, even if the engine has not flushed that far.

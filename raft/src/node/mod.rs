@@ -57,7 +57,6 @@ use quorate_proto::internal as wire;
 use quorate_storage::disk::Disk;
 use quorate_storage::engine::{Engine, EngineError};
 use quorate_storage::log::NodeLog;
-use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{KeyInterval, NodeId, RangeId};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -479,11 +478,7 @@ impl Inner {
     ) -> Result<Arc<Inner>, StartError> {
         let node = NodeId(options.node.id);
         let config = config(&options)?;
-        let first_call = if is_planted(Bug::ReuseCallNumbers) {
-            1
-        } else {
-            env.randomness.next()
-        };
+        let first_call = env.randomness.next();
         let options = Arc::new(options);
         let clock = Arc::new(NodeClock::new(env.clock.clone()));
         let calls = Arc::new(Calls::new(env.transport.clone(), first_call));

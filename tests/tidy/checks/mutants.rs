@@ -8,9 +8,6 @@ use std::process::Command;
 use crate::repository::{files, read, relative, report, root, rust_files, words};
 use crate::tokens::{starts_with, tokenize};
 
-/// Planted bugs that no known seed detects.
-const UNTESTED: [&str; 1] = ["ReuseCallNumbers"];
-
 /// The variants of `Bug` in `quorate::planted::TABLE`, by name. Read from the source to avoid building Quorate.
 fn planted() -> BTreeMap<String, String> {
     let source = read("src/planted.rs");
@@ -67,7 +64,7 @@ fn every_planted_bug_has_a_test() {
     let untested = BTreeSet::from_iter(variants.filter(|variant| !tested.contains(*variant)));
     assert_eq!(
         untested,
-        BTreeSet::from(UNTESTED),
+        BTreeSet::new(),
         "plant each bug in a test, give it cells in tests/mutants/cells.txt, or delete it"
     );
 }
