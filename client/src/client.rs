@@ -37,6 +37,8 @@ pub struct Client {
     pub(crate) streams: Option<Arc<PipelineStreams>>,
 }
 
+quorate_types::send_and_sync!(Client: shared, identity, observer, keyspace, streams);
+
 /// Where an attempt was sent, and why.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Destination {

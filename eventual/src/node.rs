@@ -113,6 +113,8 @@ pub struct EventualNode {
     pub(crate) inner: Arc<Inner>,
 }
 
+quorate_types::send_and_sync!(EventualNode: inner);
+
 pub(crate) struct Inner {
     pub(crate) node: NodeId,
     incarnation: u32,

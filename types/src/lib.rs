@@ -21,6 +21,7 @@ pub mod query;
 pub mod ring;
 pub mod rng;
 pub mod sealed;
+mod send_and_sync;
 pub mod served;
 pub mod stable_hash;
 mod task;

@@ -38,3 +38,7 @@ pub struct Admin {
     pub(crate) router: Arc<Router>,
     pub(crate) authorizer: Arc<Authorizer>,
 }
+
+quorate_types::send_and_sync!(
+    Admin: node, eventual_store, schemas, keyring, latencies, lifecycle, router, authorizer,
+);

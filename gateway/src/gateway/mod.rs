@@ -57,6 +57,8 @@ pub struct Gateway {
     shared: Arc<Shared>,
 }
 
+quorate_types::send_and_sync!(Gateway: shared);
+
 /// The components, lowest first.
 struct Shared {
     node: RaftNode,

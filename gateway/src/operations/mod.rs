@@ -53,6 +53,11 @@ pub(crate) struct Operations {
     pub(crate) queries: Arc<Queries>,
 }
 
+quorate_types::send_and_sync!(
+    Operations: node, cluster, admission, schemas, router, causality, read_points, strong,
+    transactions, eventual, scanner, queries,
+);
+
 impl Operations {
     /// Executes a request of any kind, without admission control.
     pub(crate) async fn execute(&self, request: &Request, context: Context) -> BoxedResult {

@@ -45,6 +45,11 @@ pub struct StrongPath {
     pub(crate) read_points: Arc<ReadPoints>,
 }
 
+quorate_types::send_and_sync!(
+    StrongPath: node, eventual_store, cluster, admission, attempts, lifecycle, router, causality,
+    cache_scanner, read_points,
+);
+
 impl StrongPath {
     /// The cross-range transactions that this node is running.
     pub(crate) fn attempts(&self) -> &Arc<CoordinatedAttempts> {

@@ -248,6 +248,15 @@ pub struct Group {
     pub(crate) activity: AtomicU64,
 }
 
+quorate_types::send_and_sync!(
+    Group: range, node, id, new_voters, kept_learners, move_state, split_state, merge_state,
+    merge_idleness, size_estimate, load, raft, server_metrics, shared, calls, distances, clock,
+    proposals, read_rounds, lease, gate, next_to_close, confirmed_at, is_addition_applied,
+    fill_index, limited_options, request_origins, delegated_transfers, replication, leadership,
+    installing, voted_term, pace, quiesced, quiesced_term, lease_timer, renewals, queue, claims,
+    quota_claims, backlog, opened_at, activity,
+);
+
 impl std::fmt::Debug for Group {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Group")

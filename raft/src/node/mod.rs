@@ -267,6 +267,8 @@ pub struct RaftNode {
     pub(crate) inner: Arc<Inner>,
 }
 
+quorate_types::send_and_sync!(RaftNode: inner);
+
 pub(crate) struct Inner {
     pub(crate) weak: Weak<Inner>,
     pub(crate) options: Arc<RaftNodeOptions>,

@@ -26,6 +26,8 @@ pub struct RangeTable {
     pub(super) engine: Arc<Inner>,
 }
 
+quorate_types::send_and_sync!(RangeTable: range, engine);
+
 impl fmt::Debug for RangeTable {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.debug_tuple("RangeTable").field(&self.range.id).finish()
