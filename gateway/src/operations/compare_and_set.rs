@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use quorate_proto::v1;
-use quorate_types::boxed_future;
+use quorate_types::{Operation, boxed_future};
 
 use crate::operations::Operations;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
 use crate::request::validate;
-use crate::strong::write::check_put_allowed;
+use crate::strong::write::{check_put_allowed, write_context};
 
 impl Operations {
     /// Writes one key if its current state is the expected one.
@@ -50,10 +50,11 @@ impl Operations {
             request.lease,
             options,
         )?;
-        let fence = request.consistency.as_ref();
+        let consistency = request.consistency.as_ref();
         self.causality
-            .fence(keyspace, &request.key, fence, &context)
+            .fence(keyspace, &request.key, consistency, &context)
             .await?;
+        let context = write_context(keyspace, Operation::CompareAndSet, consistency, context)?;
         self.strong
             .compare_and_set(keyspace, ttl, &request, value, siblings, context)
             .await

@@ -9,6 +9,7 @@ use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
 use crate::request::validate;
+use crate::strong::write::write_context;
 
 impl Operations {
     /// Deletes one key, or runs one step of a prefix deletion.
@@ -41,11 +42,16 @@ impl Operations {
             .await?;
         // Only the log can evaluate a condition.
         if request.if_revision != 0 {
+            let context = write_context(keyspace, Operation::CompareAndSet, consistency, context)?;
             return self.strong.delete(keyspace, &request, context).await;
         }
         match consistency::write_plan(&keyspace.name, options.mode, Operation::Write, consistency)?
         {
-            WritePlan::Strong(_) => self.strong.delete(keyspace, &request, context).await,
+            WritePlan::Strong(budget) => {
+                self.strong
+                    .delete(keyspace, &request, context.within(budget))
+                    .await
+            }
             WritePlan::Eventual(plan) => {
                 self.eventual
                     .delete(keyspace, &plan, &request, context)

@@ -48,7 +48,11 @@ impl Operations {
         lease::check(keyspace, request.lease)?;
         match consistency::write_plan(&keyspace.name, options.mode, Operation::Write, consistency)?
         {
-            WritePlan::Strong(_) => self.strong.put(keyspace, ttl, request, context).await,
+            WritePlan::Strong(budget) => {
+                self.strong
+                    .put(keyspace, ttl, request, context.within(budget))
+                    .await
+            }
             WritePlan::Eventual(plan) => {
                 lease::reject_eventual(request.lease)?;
                 self.eventual

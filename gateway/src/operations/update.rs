@@ -34,9 +34,10 @@ impl Operations {
         let ttl = typed::update_ttl(request.ttl_ms, &keyspace.options, &catalog)?;
         let plan = match plan {
             WritePlan::Eventual(plan) => plan,
-            WritePlan::Strong(_)
+            WritePlan::Strong(budget)
                 if mode == Mode::Mixed && catalog.cluster_version() >= ONE_COPY_VERSION =>
             {
+                let context = context.within(budget);
                 return self.strong.update(keyspace, &request, ttl, context).await;
             }
             // Older nodes can only commit the deltas of an eventual write.

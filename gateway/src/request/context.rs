@@ -1,6 +1,7 @@
 //! The metadata that accompanies a request through the gateway.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use quorate_tls::Caller;
 use quorate_types::{Author, NodeId, RangeId, Timestamp};
@@ -63,6 +64,11 @@ impl Context {
             deadline: self.deadline.min(limit),
             ..self
         }
+    }
+
+    /// Shortens the deadline to the time budget of the request's level, if it has one.
+    pub(crate) fn within(self, budget: Option<Duration>) -> Context {
+        budget.map_or(self, |budget| self.until(self.arrived + budget))
     }
 
     /// Whether the deadline has passed.

@@ -7,7 +7,7 @@ use quorate_proto::changes;
 use quorate_proto::internal::{Update, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::causal::Dots;
-use quorate_types::{Effect, Operation, Revision, boxed_future};
+use quorate_types::{Effect, Revision, boxed_future};
 
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -37,11 +37,10 @@ impl StrongPath {
         ttl: u64,
         context: Context,
     ) -> Result<v1::UpdateResponse, GatewayError> {
-        let level = (Operation::Write, request.consistency.as_ref());
         let mut write = self.prepare_write(
             keyspace,
             &request.key,
-            level,
+            request.consistency.as_ref(),
             request.request_id.as_ref(),
             context,
         )?;

@@ -98,20 +98,18 @@ impl StrongPath {
         &self,
         keyspace: &'a KeyspaceView,
         key: &[u8],
-        (operation, consistency): (Operation, Option<&v1::Consistency>),
+        consistency: Option<&v1::Consistency>,
         id: Option<&v1::RequestId>,
         context: Context,
     ) -> Result<Write<'a>, GatewayError> {
-        let context = write_context(keyspace, operation, consistency, context)?;
         let session = self.causality.session(keyspace, consistency)?;
         let (range, key) = range_of(keyspace, key, &context)?;
-        let reads_state = operation != Operation::Write;
         Ok(Write {
             range,
             key,
             write_id: self.causality.resolve_write_id(id)?,
             session,
-            reads_state,
+            reads_state: false,
             leases: Vec::new(),
             context,
         })
@@ -304,9 +302,9 @@ impl StrongPath {
         request: &v1::PutRequest,
         context: Context,
     ) -> Result<v1::PutResponse, GatewayError> {
-        let level_request = (Operation::Write, request.consistency.as_ref());
+        let consistency = request.consistency.as_ref();
         let id = request.request_id.as_ref();
-        let mut write = self.prepare_write(keyspace, &request.key, level_request, id, context)?;
+        let mut write = self.prepare_write(keyspace, &request.key, consistency, id, context)?;
         let attach = self.attach(keyspace, &mut write, request.lease).await?;
         let seen =
             self.encode_seen_dots(keyspace, &request.key, request.context.as_ref(), &mut write)?;
@@ -364,14 +362,10 @@ impl StrongPath {
         context: Context,
     ) -> Result<v1::DeleteResponse, GatewayError> {
         let expected = Revision(request.if_revision);
-        let kind = if expected.is_none() {
-            Operation::Write
-        } else {
-            Operation::CompareAndSet
-        };
-        let level_request = (kind, request.consistency.as_ref());
+        let consistency = request.consistency.as_ref();
         let id = request.request_id.as_ref();
-        let mut write = self.prepare_write(keyspace, &request.key, level_request, id, context)?;
+        let mut write = self.prepare_write(keyspace, &request.key, consistency, id, context)?;
+        write.reads_state = !expected.is_none();
         let seen =
             self.encode_seen_dots(keyspace, &request.key, request.context.as_ref(), &mut write)?;
         let operation = || delete_operation(write.key.clone(), seen.clone(), expected);
@@ -400,9 +394,10 @@ impl StrongPath {
         siblings: Vec<v1::SavedValue>,
         context: Context,
     ) -> Result<v1::CompareAndSetResponse, GatewayError> {
-        let level_request = (Operation::CompareAndSet, request.consistency.as_ref());
+        let consistency = request.consistency.as_ref();
         let id = request.request_id.as_ref();
-        let mut write = self.prepare_write(keyspace, &request.key, level_request, id, context)?;
+        let mut write = self.prepare_write(keyspace, &request.key, consistency, id, context)?;
+        write.reads_state = true;
         let attach = self.attach(keyspace, &mut write, request.lease).await?;
         let operation = || {
             let (key, value) = (write.key.clone(), value.clone());
@@ -629,8 +624,5 @@ pub(crate) fn write_context(
 ) -> Result<Context, GatewayError> {
     let mode = keyspace.options.mode;
     let budget = consistency::write_budget(&keyspace.name, mode, operation, consistency)?;
-    Ok(match budget {
-        Some(budget) => context.until(context.arrived + budget),
-        None => context,
-    })
+    Ok(context.within(budget))
 }
