@@ -17,6 +17,8 @@ pub(super) const RANGE_KEYS_MAX: usize = 16;
 pub(super) const TOKEN_KEYS_MAX: usize = 64;
 /// Longest encoded context of one key.
 const CONTEXT_MAX_BYTES: usize = 512;
+/// Enough for most contexts, with their header.
+const CONTEXT_TYPICAL_BYTES: usize = 64;
 /// Size of the hash and the length that precede a context.
 const CONTEXT_HEADER_BYTES: usize = 10;
 
@@ -36,7 +38,7 @@ fn first_context(mut encoded: &[u8]) -> Option<(u64, &[u8])> {
 
 /// Decodes a context. A token has a checksum, so only a forged one is malformed; it counts as empty.
 fn context_dots(encoded: &[u8]) -> Dots {
-    decode_dots(&Bytes::copy_from_slice(encoded)).unwrap_or_default()
+    Dots::from_bytes(&Bytes::copy_from_slice(encoded)).unwrap_or_default()
 }
 
 impl KeyContexts {
@@ -56,16 +58,24 @@ impl KeyContexts {
     }
 
     /// Appends a context, unless it is too long. Returns whether it did.
-    fn push(&mut self, hash: u64, dots: &[u8]) -> bool {
-        let fits = dots.len() <= CONTEXT_MAX_BYTES;
+    fn push(&mut self, hash: u64, dots: &Dots) -> bool {
+        let start = self.encoded.len();
+        self.encoded.reserve(CONTEXT_TYPICAL_BYTES);
+        self.encoded.put_u64(hash);
+        let fits = put_dots(&mut self.encoded, dots).is_some()
+            && self.encoded.len() - start <= CONTEXT_HEADER_BYTES + CONTEXT_MAX_BYTES;
         if fits {
-            self.encoded.reserve(CONTEXT_HEADER_BYTES + dots.len());
-            self.encoded.put_u64(hash);
-            self.encoded.put_u16(dots.len() as u16);
-            self.encoded.put_slice(dots);
             self.count += 1;
+        } else {
+            self.encoded.truncate(start);
         }
         fits
+    }
+
+    /// Appends the context at `position` in `other`.
+    fn copy_from(&mut self, other: &KeyContexts, position: Range<usize>) {
+        self.encoded.extend_from_slice(&other.encoded[position]);
+        self.count += 1;
     }
 
     fn remove(&mut self, position: Range<usize>) {
@@ -73,12 +83,10 @@ impl KeyContexts {
         self.count -= 1;
     }
 
-    /// Removes the oldest context, and returns its dots.
-    fn pop_oldest(&mut self) -> Option<Dots> {
-        let (_, dots, position) = self.iter().next()?;
-        let dots = context_dots(dots);
-        self.remove(position);
-        Some(dots)
+    fn oldest(&self) -> Option<(&[u8], Range<usize>)> {
+        self.iter()
+            .next()
+            .map(|(_, dots, position)| (dots, position))
     }
 }
 
@@ -105,7 +113,7 @@ impl SeenKeys {
     /// The session has seen `key` with this context.
     pub(super) fn read(key: &[u8], context: Dots) -> SeenKeys {
         let mut keys = SeenKeys::default();
-        if keys.contexts.push(stable_hash(key), &encode_dots(&context)) {
+        if keys.contexts.push(stable_hash(key), &context) {
             keys.attributed = context;
         }
         keys
@@ -134,15 +142,18 @@ impl SeenKeys {
         self.written.union(&other.written);
         self.attributed.union(&other.attributed);
         self.attributed = self.attributed.without(unattributed);
-        for (hash, context, _) in other.contexts.iter() {
+        for (hash, context, source) in other.contexts.iter() {
             let Some((known, position)) = self.contexts.find(hash) else {
-                self.contexts.push(hash, context);
+                self.contexts.copy_from(&other.contexts, source);
                 continue;
             };
+            if known == context {
+                continue;
+            }
             let mut dots = context_dots(known);
-            if known != context && dots.union(&context_dots(context)) {
+            if dots.union(&context_dots(context)) {
                 self.contexts.remove(position);
-                if !self.contexts.push(hash, &encode_dots(&dots)) {
+                if !self.contexts.push(hash, &dots) {
                     self.attributed = self.attributed.without(&dots);
                 }
             }
@@ -155,7 +166,7 @@ impl SeenKeys {
         self.attributed = self.attributed.intersection(kept);
         for (hash, context, _) in std::mem::take(&mut self.contexts).iter() {
             let dots = context_dots(context).intersection(kept);
-            if !dots.is_empty() && !self.contexts.push(hash, &encode_dots(&dots)) {
+            if !dots.is_empty() && !self.contexts.push(hash, &dots) {
                 self.attributed = self.attributed.without(&dots);
             }
         }
@@ -165,9 +176,12 @@ impl SeenKeys {
     /// it forgets become unattributed.
     pub(super) fn limit(&mut self, keys_max: usize, intervals_max: usize) {
         while self.contexts.count > keys_max
-            && let Some(dots) = self.contexts.pop_oldest()
+            && let Some((oldest, position)) = self.contexts.oldest()
         {
-            self.attributed = self.attributed.without(&dots);
+            if !self.attributed.is_empty() {
+                self.attributed = self.attributed.without(&context_dots(oldest));
+            }
+            self.contexts.remove(position);
         }
         if self.written.intervals() > intervals_max {
             self.attributed = self
@@ -216,30 +230,21 @@ impl SeenKeys {
 
 /// Writes dots with their length. Returns `None` if they exceed 64 KiB.
 pub(super) fn put_dots(body: &mut Vec<u8>, dots: &Dots) -> Option<()> {
-    let encoded = encode_dots(dots);
-    body.put_u16(u16::try_from(encoded.len()).ok()?);
-    body.put_slice(&encoded);
+    let header = body.len()..body.len() + size_of::<u16>();
+    body.put_u16(0);
+    if !dots.is_empty() {
+        dots.append_to(body);
+    }
+    let length = u16::try_from(body.len() - header.end).ok()?;
+    body[header].copy_from_slice(&length.to_be_bytes());
     Some(())
 }
 
 /// The inverse of [`put_dots`].
 pub(super) fn get_dots(body: &mut Bytes) -> Option<Dots> {
     let length = usize::from(body.try_get_u16().ok()?);
-    decode_dots(&(length <= body.remaining()).then(|| body.split_to(length))?)
-}
-
-fn encode_dots(dots: &Dots) -> Bytes {
-    if dots.is_empty() {
-        Bytes::new()
-    } else {
-        dots.to_bytes()
+    if length == 0 {
+        return Some(Dots::new());
     }
-}
-
-fn decode_dots(encoded: &Bytes) -> Option<Dots> {
-    if encoded.is_empty() {
-        Some(Dots::new())
-    } else {
-        Dots::from_bytes(encoded).ok()
-    }
+    Dots::from_bytes(&(length <= body.remaining()).then(|| body.split_to(length))?).ok()
 }

@@ -27,10 +27,13 @@ pub(crate) fn translate(
     catalog: &CatalogView,
     keyspace: &KeyspaceView,
 ) -> UnprovenEntries {
-    let token_ranges: Vec<RangeId> = token.ranges().map(|(range, _)| range).collect();
     let serves =
         |id: &RangeId| catalog.serves(*id) || keyspace.ranges.iter().any(|range| range.id == *id);
     let mut unproven = UnprovenEntries::new();
+    if token.ranges().all(|(range, _)| serves(&range)) {
+        return unproven;
+    }
+    let token_ranges: Vec<RangeId> = token.ranges().map(|(range, _)| range).collect();
     for ancestor in token_ranges.iter().copied().filter(|id| !serves(id)) {
         let seen = token.required(ancestor).into_owned();
         if is_planted(Bug::TokenInAnyRange) && ancestor.0 >= catalog.wire().next_range {

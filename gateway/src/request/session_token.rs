@@ -228,14 +228,14 @@ impl SessionToken {
     pub fn encode(&self, binding: Binding) -> Bytes {
         let has_keys = self.ranges.values().any(|seen| !seen.keys.is_empty());
         // Without its ranges the token fits. It is marked as full, so it will be rejected.
-        let full = SessionToken {
+        let full = || SessionToken {
             floor: self.floor,
             is_full: true,
             ..SessionToken::default()
         };
         self.try_encode(binding, has_keys)
             .or_else(|| self.try_encode(binding, false))
-            .or_else(|| full.try_encode(binding, false))
+            .or_else(|| full().try_encode(binding, false))
             .unwrap_or_default()
     }
 

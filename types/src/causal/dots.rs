@@ -291,9 +291,8 @@ impl Dots {
     /// Writes the number of disks. Per disk: its identity, its lowest open incarnation, and the number of
     /// actors. Per actor: the distance from the lowest incarnation that could come next, and the counters.
     pub(super) fn encode(&self, writer: &mut Writer) {
-        let disks = self.disks();
-        writer.count(disks.len());
-        for disk in disks {
+        writer.count(self.disks().count());
+        for disk in self.disks() {
             let first = self.actors.partition_point(|(actor, _)| actor.disk < disk);
             let until = self.actors.partition_point(|(actor, _)| actor.disk <= disk);
             let mut incarnation_min = self.closed_below(disk);
@@ -309,12 +308,16 @@ impl Dots {
         }
     }
 
-    fn disks(&self) -> Vec<u64> {
-        let mut disks: Vec<u64> = self.actors.iter().map(|(actor, _)| actor.disk).collect();
-        disks.extend(self.closed.iter().map(|(disk, _)| *disk));
-        disks.sort_unstable();
-        disks.dedup();
-        disks
+    /// The disks that have actors or closed incarnations, sorted.
+    fn disks(&self) -> impl Iterator<Item = u64> {
+        let mut open = self.actors.iter().map(|(actor, _)| actor.disk).peekable();
+        let mut closed = self.closed.iter().map(|(disk, _)| *disk).peekable();
+        std::iter::from_fn(move || {
+            let disk = *open.peek().into_iter().chain(closed.peek()).min()?;
+            while open.next_if_eq(&disk).is_some() {}
+            closed.next_if_eq(&disk);
+            Some(disk)
+        })
     }
 
     /// Encodes the set on its own: version byte, dots.
@@ -322,6 +325,14 @@ impl Dots {
         let mut writer = Writer::versioned(VERSION);
         self.encode(&mut writer);
         writer.finish()
+    }
+
+    /// Appends the output of [`Dots::to_bytes`] to `out`.
+    pub fn append_to(&self, out: &mut Vec<u8>) {
+        let mut writer = Writer::appending(std::mem::take(out));
+        writer.byte(VERSION);
+        self.encode(&mut writer);
+        *out = writer.finish_vec();
     }
 
     /// Decodes the output of [`Dots::to_bytes`].

@@ -12,6 +12,8 @@ use crate::ids::Author;
 
 /// Maximum length of a varint: seven bits per byte, least significant first (LEB128).
 const VARINT_MAX_BYTES: usize = 10;
+/// Enough for the clock of a range of three replicas.
+const TYPICAL_BYTES: usize = 47;
 
 /// Why decoding failed. No effect; not retryable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -46,7 +48,7 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) fn versioned(version: u8) -> Self {
-        Self::with_capacity(version, 0)
+        Self::with_capacity(version, TYPICAL_BYTES)
     }
 
     /// Like `versioned`, and reserves capacity for `bytes` more bytes.
@@ -59,6 +61,11 @@ impl Writer {
     /// A writer without a version byte, with capacity for `bytes` bytes.
     pub(super) fn unversioned(bytes: usize) -> Self {
         let out = Vec::with_capacity(bytes);
+        Self { out }
+    }
+
+    /// A writer that appends to `out`.
+    pub(super) fn appending(out: Vec<u8>) -> Self {
         Self { out }
     }
 

@@ -186,6 +186,9 @@ impl Intervals {
     /// The set difference `self - other`. Linear in the intervals of both.
     #[must_use]
     pub fn without(&self, other: &Self) -> Self {
+        if self.top() <= other.gapless {
+            return Self::default();
+        }
         let mut builder = Builder::default();
         let mut holes = other.ranges().peekable();
         for (mut first, last) in self.ranges() {
