@@ -121,24 +121,7 @@ impl NodeSettings {
         }
     }
 
-    /// Starts a node from the contents of its disk. `incarnation` counts its starts, including this one.
-    ///
-    /// # Errors
-    ///
-    /// A description of why the node failed to start.
-    pub async fn start(
-        &self,
-        at: usize,
-        incarnation: u64,
-        disk: SimDisk,
-        clock: SimulatedClock,
-        network: &SimulatedNetwork,
-        alive: watch::Receiver<()>,
-    ) -> Result<Process, String> {
-        let options = self.options(at, incarnation);
-        options.start(disk, clock, network, alive).await
-    }
-
+    /// The options of one node. `incarnation` counts its starts, including this one.
     pub(crate) fn options(&self, at: usize, incarnation: u64) -> NodeOptions {
         let id = node_id(at);
         let engine = EngineOptions {

@@ -2,14 +2,9 @@
 
 #![allow(clippy::unwrap_used)]
 
-use quorate_cluster::environment::SimulatedClock;
 use quorate_cluster::links::{state_keyspace_name, with_link};
-use quorate_cluster::transport::SimulatedNetwork;
 use quorate_cluster::version::CLUSTER_VERSION;
-use quorate_eventual::EventualOptions;
-use quorate_gateway::Limits;
-use quorate_simulate::{EPOCH, NodeSettings, Process, seeded_runtime};
-use quorate_storage::disk::SimDisk;
+use quorate_simulate::{Cluster, NodeSettings, seeded_runtime};
 use quorate_types::rng::SeededRng;
 
 use super::*;
@@ -22,9 +17,9 @@ const SETTLE_TIME: Duration = Duration::from_millis(600);
 
 /// Two clusters with a link that runs only while a test runs it.
 struct LinkedClusters {
-    clusters: [Vec<Process>; 2],
+    gateways: [Gateway; 2],
     link: v1::Link,
-    _alive: tokio::sync::watch::Sender<()>,
+    _clusters: [Cluster; 2],
 }
 
 async fn create(gateway: &Gateway, name: &str, mode: &str, conflict: &str) {
@@ -43,41 +38,30 @@ async fn create(gateway: &Gateway, name: &str, mode: &str, conflict: &str) {
     created.await.unwrap();
 }
 
-async fn start_cluster(seed: u64, alive: &tokio::sync::watch::Receiver<()>) -> Vec<Process> {
+async fn start_cluster(seed: u64) -> Cluster {
     let settings = NodeSettings {
-        nodes: NODES,
-        rebuild_after: None,
-        has_regions: false,
-        seed,
-        segment_bytes: 1 << 20,
         memory_bytes: 1 << 20,
         flush_interval: Duration::from_secs(60),
         purge_entries: 10_000,
         kept_entries: 1_000,
-        range_max_bytes: None,
-        followed_events_max: None,
-        eventual: EventualOptions::default(),
-        limits: Limits::default(),
+        ..NodeSettings::new(NODES, seed)
     };
-    let network = SimulatedNetwork::new(seed);
-    network.set_base_latency(Duration::from_millis(1));
-    let mut nodes = Vec::new();
-    for at in 0..NODES {
-        let clock = SimulatedClock::new(EPOCH);
-        let started = settings.start(at, 1, SimDisk::new(), clock, &network, alive.clone());
-        nodes.push(started.await.unwrap());
+    let cluster = Cluster::new(settings, NODES, Duration::ZERO);
+    cluster.network.set_base_latency(Duration::from_millis(1));
+    for at in cluster.all() {
+        cluster.start(at).await.unwrap().unwrap();
     }
-    nodes
+    cluster
 }
 
 impl LinkedClusters {
     async fn start(seed: u64, mode: &str, conflict: &str) -> LinkedClusters {
         quorate_raft::seed_thread(Some(seed));
-        let (sender, alive) = tokio::sync::watch::channel(());
         let clusters = [
-            start_cluster(2 * seed, &alive).await,
-            start_cluster(2 * seed + 1, &alive).await,
+            start_cluster(2 * seed).await,
+            start_cluster(2 * seed + 1).await,
         ];
+        let gateways = clusters.each_ref().map(|it| it.process(0).unwrap().gateway);
         // Neither cluster runs a link of this kind.
         let link = v1::Link {
             name: "l".to_owned(),
@@ -86,8 +70,7 @@ impl LinkedClusters {
             id: 7,
             ..v1::Link::default()
         };
-        for nodes in &clusters {
-            let gateway = &nodes[0].gateway;
+        for gateway in &gateways {
             let mut catalogs = gateway.node().watch_catalog();
             let raised = catalogs.wait_for(|it| it.cluster_version() == CLUSTER_VERSION);
             assert!(tokio::time::timeout(TIMEOUT, raised).await.is_ok());
@@ -99,7 +82,7 @@ impl LinkedClusters {
             joined.await.unwrap();
         }
         create(
-            &clusters[0][0].gateway,
+            &gateways[0],
             &state_keyspace_name(&link),
             "strong",
             "siblings",
@@ -107,14 +90,14 @@ impl LinkedClusters {
         .await;
         tokio::time::sleep(SETTLE_TIME).await;
         LinkedClusters {
-            clusters,
+            gateways,
             link,
-            _alive: sender,
+            _clusters: clusters,
         }
     }
 
     fn gateway(&self, side: usize) -> &Gateway {
-        &self.clusters[side][0].gateway
+        &self.gateways[side]
     }
 
     /// Starts a worker, and drops it after `time`, as a crash would.
