@@ -20,6 +20,7 @@ pub(crate) mod removal;
 pub(crate) mod replicate;
 pub(crate) mod replication_stats;
 mod retries;
+mod retry_log;
 pub(crate) mod scan;
 pub mod staleness;
 pub(crate) mod write_observer;
@@ -135,6 +136,15 @@ impl WriteRequest {
         eventual
             .or(self.strong.last().copied())
             .unwrap_or_else(Instant::now)
+    }
+
+    /// How long it waits for the coordinator's own sync before it is sent to other holders.
+    fn local_sync_timeout(&self) -> Duration {
+        let deadline = self
+            .rungs
+            .first()
+            .map_or_else(|| self.first_deadline(), |rung| rung.deadline);
+        LOCAL_SYNC_WAIT_MAX.min(deadline.saturating_duration_since(Instant::now()) / 2)
     }
 
     /// Waits for the local disk, which may be stalled, until the last rung's deadline.
@@ -270,16 +280,21 @@ impl EventualNode {
         } else {
             writer.store(None)?
         };
-        if let Some(search) = search.filter(|_| !applied.replayed && !applied.is_discarded) {
+        let search = search.filter(|_| !applied.replayed && !applied.is_discarded);
+        let search_synced = search.and_then(|search| {
+            replica.flush_appends();
             inner
                 .unconfirmed_retries
-                .add(search, &applied.record, request.author);
-        }
+                .add(search, &applied.record, request.author)
+        });
         let memory = rungs.iter().all(|rung| rung.memory) && !durability.folds;
         let pending_sync = match strong.met_rung {
             Some(_) => Some(durability.synced),
             None => writer.await_sync(&applied, durability, memory).await?,
         };
+        if let Some(synced) = search_synced.filter(|_| !memory && pending_sync.is_none()) {
+            synced.wait_at_most(request.local_sync_timeout()).await?;
+        }
         let stored_after = started.elapsed();
         if !is_decided_first {
             strong = self.try_strong_rungs(request, &applied.record).await;
@@ -493,13 +508,7 @@ impl LocalWriter<'_> {
         if memory || is_planted(Bug::AcknowledgeBeforeSync) {
             return Ok(None);
         }
-        let started = Instant::now();
-        let deadline = self
-            .request
-            .rungs
-            .first()
-            .map_or_else(|| self.request.first_deadline(), |rung| rung.deadline);
-        let timeout = LOCAL_SYNC_WAIT_MAX.min(deadline.saturating_duration_since(started) / 2);
+        let timeout = self.request.local_sync_timeout();
         let pending = synced.wait_at_most(timeout).await?;
         self.inner.folds.set_disk_slow(pending.is_some());
         match pending {

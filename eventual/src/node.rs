@@ -222,7 +222,7 @@ impl EventualNode {
             committed_state,
         } = dependencies;
         let incarnation = next_incarnation(&log).await?;
-        let (unconfirmed_retries, retry_queue) = UnconfirmedRetries::new();
+        let (unconfirmed_retries, retry_queue) = UnconfirmedRetries::open(&log)?;
         let inner = Arc::new(Inner {
             node,
             incarnation,

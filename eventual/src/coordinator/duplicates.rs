@@ -11,17 +11,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use quorate_types::causal::{Dot, Dots, KeyState, Update};
+use quorate_proto::internal::{SavedRetry, saved_retry};
+use quorate_storage::log::NodeLog;
+use quorate_types::causal::{Actor, Dot, Dots, KeyState, Update};
 use quorate_types::{Ack, Author, Copies, NodeId, RangeId, stable_hash};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use super::dedup::AppliedRecord;
 use super::local::decode_all;
 use super::retries::AttemptSearch;
+use super::retry_log::RetryLog;
 use super::{SessionDots, WriteRequest, WriteRung};
+use crate::error::EventualError;
 use crate::node::{EventualNode, Inner};
+use crate::replica::SyncHandle;
 
 /// Approximate memory for the retries that wait for other nodes. Further retries are not checked.
 const RETRIES_MAX_BYTES: usize = 16 << 20;
@@ -60,6 +66,40 @@ impl Attempt {
             context,
             is_ladder,
             is_committed,
+        })
+    }
+
+    fn to_saved(&self, search: &AttemptSearch, author: Author) -> SavedRetry {
+        let values = self.values.iter().map(|(dot, hash)| saved_retry::Value {
+            disk: dot.actor.disk,
+            incarnation: dot.actor.start,
+            counter: dot.counter,
+            hash: *hash,
+        });
+        SavedRetry {
+            fetch: Some(search.fetch.clone()),
+            remaining: search.remaining.iter().map(|node| node.0).collect(),
+            author: author.0,
+            values: values.collect(),
+            context: self.context.to_bytes(),
+            is_ladder: self.is_ladder,
+            is_committed: self.is_committed,
+        }
+    }
+
+    fn from_saved(saved: &SavedRetry) -> Result<Attempt, EventualError> {
+        let values = saved.values.iter().map(|value| {
+            let actor = Actor {
+                disk: value.disk,
+                start: value.incarnation,
+            };
+            (Dot::new(actor, value.counter), value.hash)
+        });
+        Ok(Attempt {
+            values: values.collect(),
+            context: Dots::from_bytes(&saved.context)?,
+            is_ladder: saved.is_ladder,
+            is_committed: saved.is_committed,
         })
     }
 
@@ -103,6 +143,8 @@ fn outdated_values(attempts: &[Attempt], state: &KeyState) -> Dots {
 
 /// A retry that was stored as a new write, although some nodes may have an earlier attempt.
 pub(crate) struct UnconfirmedRetry {
+    /// Its index in the [`RetryLog`].
+    index: u64,
     search: AttemptSearch,
     author: Author,
     /// The retry itself, and the attempts that were found since.
@@ -112,26 +154,71 @@ pub(crate) struct UnconfirmedRetry {
     _memory: OwnedSemaphorePermit,
 }
 
-/// The queue of such retries. It is kept in memory.
+/// The queue of such retries.
 pub(crate) struct UnconfirmedRetries {
+    log: Mutex<RetryLog>,
+    /// In the order of the log.
     queue: mpsc::UnboundedSender<UnconfirmedRetry>,
     memory: Arc<Semaphore>,
 }
 
 impl UnconfirmedRetries {
-    /// Returns the queue, and its receiver for [`start`].
-    pub(crate) fn new() -> (Self, mpsc::UnboundedReceiver<UnconfirmedRetry>) {
+    /// Returns the queue with the retries of earlier incarnations, and its receiver for [`start`].
+    ///
+    /// # Errors
+    /// [`EventualError`] if the WAL cannot be read.
+    pub(crate) fn open(
+        log: &NodeLog,
+    ) -> Result<(Self, mpsc::UnboundedReceiver<UnconfirmedRetry>), EventualError> {
+        let log = RetryLog::open(log);
+        let saved = log.read()?;
         let (queue, receiver) = mpsc::unbounded_channel();
-        let memory = Arc::new(Semaphore::new(RETRIES_MAX_BYTES));
-        (Self { queue, memory }, receiver)
+        let retries = Self {
+            log: Mutex::new(log),
+            queue,
+            memory: Arc::new(Semaphore::new(RETRIES_MAX_BYTES)),
+        };
+        for (index, saved) in saved {
+            let attempt = Attempt::from_saved(&saved)?;
+            let search = AttemptSearch {
+                fetch: saved.fetch.unwrap_or_default(),
+                remaining: saved.remaining.into_iter().map(NodeId).collect(),
+            };
+            if let Some(retry) = retries.admit(search, attempt, Author(saved.author)) {
+                let _ = retries.queue.send(UnconfirmedRetry { index, ..retry });
+            }
+        }
+        Ok((retries, receiver))
     }
 
-    /// Continues the search of a retry that was stored as `record`.
-    pub(super) fn add(&self, mut search: AttemptSearch, record: &AppliedRecord, author: Author) {
-        let attempt = Attempt::new(&record.deltas, record.is_ladder, record.is_committed);
-        let Some(attempt) = attempt.filter(|_| !search.remaining.is_empty()) else {
-            return;
-        };
+    /// Continues the search of a retry that was stored as `record`, which must already be queued in the WAL. Returns
+    /// the sync of the search, unless there is nothing to check.
+    pub(super) fn add(
+        &self,
+        search: AttemptSearch,
+        record: &AppliedRecord,
+        author: Author,
+    ) -> Option<SyncHandle> {
+        if search.remaining.is_empty() {
+            return None;
+        }
+        let attempt = Attempt::new(&record.deltas, record.is_ladder, record.is_committed)?;
+        let saved = attempt.to_saved(&search, author);
+        let retry = self.admit(search, attempt, author)?;
+        let mut log = self.log.lock();
+        let (index, synced) = log.append(&saved);
+        // This fails only once the node has stopped.
+        let _ = self.queue.send(UnconfirmedRetry { index, ..retry });
+        Some(synced)
+    }
+
+    /// Reserves memory for a retry, which has no index yet.
+    fn admit(
+        &self,
+        mut search: AttemptSearch,
+        attempt: Attempt,
+        author: Author,
+    ) -> Option<UnconfirmedRetry> {
         // A slice would keep the whole request in memory.
         search.fetch.key = Bytes::copy_from_slice(&search.fetch.key);
         let dots = attempt.values.len() + attempt.context.intervals();
@@ -139,16 +226,16 @@ impl UnconfirmedRetries {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let Ok(memory) = self.memory.clone().try_acquire_many_owned(bytes) else {
             tracing::debug!("too many retries wait for unreachable nodes");
-            return;
+            return None;
         };
-        // This fails only once the node has stopped.
-        let _ = self.queue.send(UnconfirmedRetry {
+        Some(UnconfirmedRetry {
+            index: 0,
             search,
             author,
             attempts: vec![attempt],
             rounds_left: 0,
             _memory: memory,
-        });
+        })
     }
 }
 
@@ -165,23 +252,34 @@ pub(crate) fn start(
             retries.extend(std::iter::from_fn(|| queue.try_recv().ok()));
             let Some(inner) = weak.upgrade() else { return };
             let node = EventualNode { inner };
-            let checks = futures::stream::iter(retries).map(|retry| retry.check(&node));
-            let unfinished = checks
-                .buffer_unordered(CONCURRENCY)
-                .filter_map(std::future::ready);
-            retries = unfinished.collect().await;
+            futures::stream::iter(&mut retries)
+                .for_each_concurrent(CONCURRENCY, |retry| retry.check(&node))
+                .await;
+            // Later ones keep their memory until they are purged too, which bounds the log.
+            let finished = retries.iter().take_while(|it| it.is_finished()).count();
+            if let Some(last) = retries.drain(..finished).next_back() {
+                node.inner.unconfirmed_retries.log.lock().purge(last.index);
+            }
         }
     });
     task.abort_handle()
 }
 
 impl UnconfirmedRetry {
-    /// Asks the nodes that have become reachable, and deletes outdated values. Returns `None` once it is finished.
-    async fn check(mut self, node: &EventualNode) -> Option<Self> {
+    fn is_finished(&self) -> bool {
+        self.rounds_left == 0 && self.search.remaining.is_empty()
+    }
+
+    /// Asks the nodes that have become reachable, and deletes outdated values.
+    async fn check(&mut self, node: &EventualNode) {
         let inner = &node.inner;
-        let range = inner.placements.range_of(&self.search.fetch.key)?;
+        let Some(range) = inner.placements.range_of(&self.search.fetch.key) else {
+            // The keyspace was dropped.
+            (self.rounds_left, self.search.remaining) = (0, Vec::new());
+            return;
+        };
         let Ok(placement) = inner.placement(range) else {
-            return Some(self);
+            return;
         };
         let (holders, remaining) = (&placement.holders, &mut self.search.remaining);
         remaining.retain(|node| holders.is_member(*node));
@@ -201,7 +299,6 @@ impl UnconfirmedRetry {
                 self.rounds_left = 0;
             }
         }
-        (self.rounds_left > 0 || !self.search.remaining.is_empty()).then_some(self)
     }
 
     /// Reads the key and its attempts at `nodes`. Returns the joined state, and that of each primary.
@@ -275,7 +372,7 @@ impl UnconfirmedRetry {
 
 #[cfg(test)]
 mod tests {
-    use quorate_types::causal::{Actor, Clock, Delta};
+    use quorate_types::causal::{Clock, Delta};
 
     use super::*;
 

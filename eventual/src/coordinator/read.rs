@@ -270,9 +270,11 @@ impl Inner {
         };
         let is_retry = fetch.first_tried != 0;
         let earlier = fetch.write.and_then(|write| {
-            let own = is_retry.then(|| self.own_attempt(range, placement, &fetch.key, write));
-            own.flatten()
-                .or_else(|| self.peer_writes.find(range, placement, key, write))
+            if is_retry {
+                self.known_attempt(range, placement, &fetch.key, write)
+            } else {
+                self.peer_writes.find(range, placement, key, write)
+            }
         });
         Ok(Fetched {
             primary,

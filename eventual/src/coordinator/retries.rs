@@ -54,9 +54,9 @@ impl WriteRequest {
             && !matches!(self.update, Update::Delete | Update::Remove(_))
     }
 
-    /// Whether it is a put whose value is live in an encoded state.
-    fn has_value_in(&self, state: &Bytes) -> bool {
-        let (Update::Put(value), Ok(state)) = (&self.update, KeyState::decode(state)) else {
+    /// Whether it is a put whose value is live in `state`.
+    fn has_value_in(&self, state: &KeyState) -> bool {
+        let Update::Put(value) = &self.update else {
             return false;
         };
         state.live().any(|(_, live)| live.payload == value)
@@ -81,11 +81,9 @@ impl Inner {
         let Some((identity, (_, first_tried))) = identity.zip(request.request_id) else {
             return Ok(None);
         };
-        if self.own_attempt(range, placement, key, identity).is_some()
-            || self
-                .peer_writes
-                .find(range, placement, key, identity)
-                .is_some()
+        if self
+            .known_attempt(range, placement, key, identity)
+            .is_some()
         {
             return Ok(None);
         }
@@ -109,7 +107,7 @@ impl Inner {
         let deadline = now
             + (SEARCH_TIMEOUT + farthest.unwrap_or_default())
                 .min((request.first_deadline() - now) / 4);
-        let (mut is_forgotten, mut has_value) = (false, false);
+        let (mut is_forgotten, mut state) = (false, KeyState::default());
         let mut responses = self.fetch_from(asked, range, &fetch);
         while let Ok(Some(response)) = tokio::time::timeout_at(deadline, responses.next()).await {
             let Some((node, fetched)) = response else {
@@ -120,13 +118,15 @@ impl Inner {
             }
             remaining.retain(|other| *other != node);
             is_forgotten |= fetched.may_have_forgotten;
-            has_value |= request.has_value_in(&fetched.state);
+            if !fetched.state.is_empty() {
+                state.join(&KeyState::decode(&fetched.state)?);
+            }
         }
         drop(responses);
         let search = AttemptSearch { fetch, remaining };
-        // A put of a value that is still live restores nothing, and the log knows the request IDs of ladders.
-        let is_safe = has_value || !request.strong.is_empty();
-        if is_forgotten && !is_safe && search.fallback(placement).is_none() {
+        // A put of a value that is still live restores nothing. A ladder is no exception: the log knows its request ID
+        // only if the first attempt reached it.
+        if is_forgotten && !request.has_value_in(&state) && search.fallback(placement).is_none() {
             return Err(EventualError::RetryUnknown);
         }
         Ok(Some(search))
@@ -159,8 +159,20 @@ impl Inner {
             .collect()
     }
 
+    /// An attempt of a write that this node has coordinated or received.
+    pub(super) fn known_attempt(
+        &self,
+        range: RangeId,
+        placement: &RangePlacement,
+        key: &Bytes,
+        identity: WriteIdentity,
+    ) -> Option<Store> {
+        self.own_attempt(range, placement, key, identity)
+            .or_else(|| self.peer_writes.find(range, placement, key, identity))
+    }
+
     /// The attempt of a write that this incarnation has coordinated, unless it is a ladder that waits for the log.
-    pub(super) fn own_attempt(
+    fn own_attempt(
         &self,
         range: RangeId,
         placement: &RangePlacement,

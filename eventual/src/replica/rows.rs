@@ -29,7 +29,7 @@ const PREFIX_BYTES: usize = 10;
 const EXPIRY_BYTES: usize = 8;
 /// The bit that marks a table ID or log group ID as belonging to the eventual store.
 const STORE_BIT: u64 = 1 << 62;
-/// The log group that stores the node's incarnation number.
+/// The log group whose vote is the node's incarnation number. Its entries belong to `coordinator::retry_log`.
 pub const INCARNATION_GROUP: u64 = 1 << 63;
 
 /// The id of a range's eventual table, and of the group of its entries in the node log.

@@ -1,11 +1,12 @@
 //! A write is retried after its coordinator has crashed, and another client deletes it.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use quorate_eventual::{EventualError, Fallback, WriteRequest, WriteResult};
 use quorate_types::causal::Update;
 use quorate_types::{ClientId, Copies, RequestId, Timestamp};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::clients::{read, rung, write_request};
 use crate::network::FaultRates;
@@ -28,18 +29,12 @@ fn with_world(test: impl AsyncFnOnce(&SharedWorld)) {
     assert_eq!(outcome.violations, Vec::<String>::new());
 }
 
-/// One attempt of the put.
-async fn put(
-    world: &World,
-    at: usize,
-    first_tried: Timestamp,
-    is_retry: bool,
-) -> Result<WriteResult, EventualError> {
+fn put_request(first_tried: Timestamp, is_retry: bool) -> WriteRequest {
     let id = RequestId {
         client: ClientId(7),
         sequence: 1,
     };
-    let request = WriteRequest {
+    WriteRequest {
         request_id: Some((id, first_tried)),
         is_retry,
         ..write_request(
@@ -48,7 +43,17 @@ async fn put(
             Update::Put("v".into()),
             rung(Copies::One, TIMEOUT),
         )
-    };
+    }
+}
+
+/// One attempt of the put.
+async fn put(
+    world: &World,
+    at: usize,
+    first_tried: Timestamp,
+    is_retry: bool,
+) -> Result<WriteResult, EventualError> {
+    let request = put_request(first_tried, is_retry);
     world.node(at).unwrap().write(&request).await
 }
 
@@ -74,7 +79,9 @@ async fn settled_values(world: &SharedWorld) -> usize {
 
 #[test]
 fn a_first_attempt_that_was_never_replicated_stays_deleted() {
-    for (is_deleted, expected) in [(true, 0), (false, 2)] {
+    for (is_deleted, restarts, expected) in
+        [(true, 0, 0), (false, 0, 2), (true, 2, 0), (false, 2, 2)]
+    {
         with_world(async |world| {
             let others: Vec<_> = world.all().skip(1).map(|at| world.id(at)).collect();
             world.network.partition(&[world.id(0)], &others);
@@ -86,6 +93,11 @@ fn a_first_attempt_that_was_never_replicated_stays_deleted() {
                 (retry.replayed, retry.fallback),
                 (false, Some(Fallback::Retry))
             );
+            for _ in 0..restarts {
+                world.cut_power(1);
+                world.restart(1).await;
+                sleep(RECOVERY_TIMEOUT).await;
+            }
             if is_deleted {
                 delete(world, 2).await;
             }
@@ -94,23 +106,59 @@ fn a_first_attempt_that_was_never_replicated_stays_deleted() {
     }
 }
 
+/// Makes the first attempt, and lets all nodes forget its request ID. Returns its time.
+async fn forgotten_put(world: &SharedWorld) -> Timestamp {
+    let first_tried = world.network.now();
+    put(world, 0, first_tried, false).await.unwrap();
+    // Long enough for the write to leave the WAL.
+    sleep(RECOVERY_TIMEOUT).await;
+    world.kill_all();
+    assert_eq!(settled_values(world).await, 1);
+    first_tried
+}
+
+async fn assert_outcome_unknown(world: &SharedWorld, nodes: Range<usize>, retry: WriteRequest) {
+    for at in nodes {
+        let result = world.node(at).unwrap().write(&retry).await;
+        assert!(
+            matches!(result, Err(EventualError::RetryUnknown)),
+            "{result:?}"
+        );
+    }
+    assert_eq!(settled_values(world).await, 0);
+}
+
 #[test]
 fn a_retry_that_all_nodes_have_forgotten_has_an_unknown_outcome() {
     with_world(async |world| {
-        let first_tried = world.network.now();
-        put(world, 0, first_tried, false).await.unwrap();
-        // Long enough for the write to leave the WAL.
-        sleep(RECOVERY_TIMEOUT).await;
-        world.kill_all();
-        assert_eq!(settled_values(world).await, 1);
+        let first_tried = forgotten_put(world).await;
         delete(world, 2).await;
-        for at in 0..PRIMARIES {
-            let retry = put(world, at, first_tried, true).await;
-            assert!(
-                matches!(retry, Err(EventualError::RetryUnknown)),
-                "{retry:?}"
-            );
-        }
-        assert_eq!(settled_values(world).await, 0);
+        assert_outcome_unknown(world, 0..PRIMARIES, put_request(first_tried, true)).await;
+    });
+}
+
+#[test]
+fn a_forgotten_ladder_has_an_unknown_outcome() {
+    with_world(async |world| {
+        let first_tried = forgotten_put(world).await;
+        delete(world, 2).await;
+        let ladder = WriteRequest {
+            strong: vec![Instant::now() + TIMEOUT / 2],
+            ..put_request(first_tried, true)
+        };
+        assert_outcome_unknown(world, 0..PRIMARIES, ladder).await;
+    });
+}
+
+#[test]
+fn a_primary_that_missed_the_delete_lets_no_forgotten_retry_through() {
+    with_world(async |world| {
+        let first_tried = forgotten_put(world).await;
+        world.network.block(world.id(2), world.id(0));
+        delete(world, 2).await;
+        let lagging = world.node(0).unwrap();
+        let found = read(&lagging, SIBLINGS, RETRIED_KEY.into(), Copies::One).await;
+        assert_eq!(found.unwrap().state.live().len(), 1);
+        assert_outcome_unknown(world, 1..2, put_request(first_tried, true)).await;
     });
 }
