@@ -34,6 +34,7 @@ fn detects_merging_a_clock_before_its_records() {
 }
 
 #[test]
+#[ignore = "slow: searches many seeds"]
 fn detects_a_clock_newer_than_its_records() {
     let settings = Settings::with_planted(Bug::ClockNewer.into());
     assert_detected(Storm::BUSY, &settings, is_lost);

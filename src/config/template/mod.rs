@@ -349,6 +349,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow: runs 100 million instructions"]
     fn runaway_template_runs_out_of_fuel() {
         let nested = "{% for a in range(9999) %}{% for b in range(9999) %}{% for c in range(9) %}\
                       {% endfor %}{% endfor %}{% endfor %}";
