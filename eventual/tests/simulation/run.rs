@@ -50,7 +50,7 @@ pub fn run_all<Test>(
 {
     let selected = seeds(seeds_default);
     let seeds = selected.end - selected.start;
-    let arguments = format!("-p quorate-eventual --test simulation {name}");
+    let arguments = format!("--workspace --test simulation {name}");
     let responses = run_seeds(selected, &arguments, |seed| {
         let outcome = run(seed, settings.clone(), &test);
         assert!(

@@ -463,7 +463,7 @@ pub fn run_all<Test>(
 {
     let selected = seeds(seeds_default);
     let seeds = selected.end - selected.start;
-    let arguments = format!("-p quorate-raft --test integration {name}");
+    let arguments = format!("--workspace --test integration {name}");
     let completed = run_seeds_in_parallel(selected, &arguments, |seed| {
         let result = run(seed, settings.clone(), &test);
         assert!(

@@ -43,7 +43,7 @@ fn assert_passes(kind: ValueKind) {
         };
         if let Err(error) = Simulation::new(seed, config).run() {
             panic!(
-                "{error}\nreplay: QUORATE_SEED={seed} cargo test -p quorate-types causal_mixed::"
+                "{error}\nreplay: QUORATE_SEED={seed} cargo test --workspace --test integration causal_mixed::"
             );
         }
     }

@@ -36,7 +36,7 @@ use quorate_types::planted::Bugs;
 
 use crate::run::run_seed;
 
-const TEST: &str = "-p quorate-simulate --test operations";
+const TEST: &str = "--workspace --test operations";
 
 /// Runs seeds, and returns how often each kind of step took effect.
 fn sweep(seeds: Range<u64>) -> BTreeMap<&'static str, u64> {
