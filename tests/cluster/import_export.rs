@@ -222,7 +222,7 @@ async fn an_import_that_was_interrupted_is_completed_by_the_next() {
     let first: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     eprintln!("interrupted with {}: {first}", output.status);
     if first["interrupted"] == true {
-        assert_eq!(output.status.code(), Some(1));
+        assert_eq!(output.status.code(), Some(6));
     }
     let second = cluster.expect(0, &["import", path, "-o", "json"]).await;
     assert_eq!(count(&second, "failed"), 0, "{second:?}");
