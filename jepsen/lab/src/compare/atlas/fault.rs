@@ -100,6 +100,13 @@ impl<'a> Fault<'a> {
             from: nodes[from],
             to: nodes[to],
         });
+        // Links are blocked one node at a time. Among five nodes, B can be the only one that reaches a majority, and
+        // Raft cannot elect it if it has missed the leader's last entry. So B loses the leader last.
+        if let [a, b, _, _, ..] = *nodes {
+            let is_last = |link: &Link| [(a, b), (b, a)].contains(&(link.from, link.to));
+            let first = blocked.clone().filter(|link| !is_last(link));
+            target.hosts().cut(&first.collect()).await?;
+        }
         target.hosts().cut(&blocked.collect()).await?;
         if cell.degradation != LinkFault::default() {
             let links = nodes
