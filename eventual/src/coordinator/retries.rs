@@ -124,8 +124,8 @@ impl Inner {
         }
         drop(responses);
         let search = AttemptSearch { fetch, remaining };
-        // A put of a value that is still live restores nothing. A ladder is no exception: the log knows its request ID
-        // only if the first attempt reached it.
+        // A put of a value that is still live restores nothing. Ladders need this check too: the log knows their
+        // request ID only if the first attempt reached it.
         if is_forgotten && !request.has_value_in(&state) && search.fallback(placement).is_none() {
             return Err(EventualError::RetryUnknown);
         }
