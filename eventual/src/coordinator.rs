@@ -266,9 +266,11 @@ impl EventualNode {
             known: &known,
             is_primary,
             required_copies: u8::try_from(required_copies).unwrap_or(u8::MAX),
-            fallback: collected
-                .fallback(required_copies)
-                .max(search.as_ref().and_then(|it| it.fallback(&placement))),
+            fallback: collected.fallback(required_copies).max(
+                search
+                    .as_ref()
+                    .and_then(|it| it.fallback(inner, &placement)),
+            ),
         };
         let mut started = Instant::now();
         let mut strong = StrongOutcome::default();
@@ -292,7 +294,9 @@ impl EventualNode {
             Some(_) => Some(durability.synced),
             None => writer.await_sync(&applied, durability, memory).await?,
         };
-        if let Some(synced) = search_synced.filter(|_| !memory && pending_sync.is_none()) {
+        // Do not wait twice for a slow disk.
+        let awaits_disk = strong.met_rung.is_some() || !memory && pending_sync.is_none();
+        if let Some(synced) = search_synced.filter(|_| awaits_disk) {
             synced.wait_at_most(request.local_sync_timeout()).await?;
         }
         let stored_after = started.elapsed();

@@ -184,8 +184,8 @@ impl UnconfirmedRetries {
                 fetch: saved.fetch.unwrap_or_default(),
                 remaining: saved.remaining.into_iter().map(NodeId).collect(),
             };
-            if let Some(retry) = retries.admit(search, attempt, Author(saved.author)) {
-                let _ = retries.queue.send(UnconfirmedRetry { index, ..retry });
+            if let Some(retry) = retries.admit(index, search, attempt, Author(saved.author)) {
+                let _ = retries.queue.send(retry);
             }
         }
         Ok((retries, receiver))
@@ -204,17 +204,18 @@ impl UnconfirmedRetries {
         }
         let attempt = Attempt::new(&record.deltas, record.is_ladder, record.is_committed)?;
         let saved = attempt.to_saved(&search, author);
-        let retry = self.admit(search, attempt, author)?;
         let mut log = self.log.lock();
-        let (index, synced) = log.append(&saved);
+        let retry = self.admit(log.next_index(), search, attempt, author)?;
+        let synced = log.append(&saved);
         // This fails only once the node has stopped.
-        let _ = self.queue.send(UnconfirmedRetry { index, ..retry });
+        let _ = self.queue.send(retry);
         Some(synced)
     }
 
-    /// Reserves memory for a retry, which has no index yet.
+    /// Reserves memory for the retry at `index` of the log.
     fn admit(
         &self,
+        index: u64,
         mut search: AttemptSearch,
         attempt: Attempt,
         author: Author,
@@ -229,7 +230,7 @@ impl UnconfirmedRetries {
             return None;
         };
         Some(UnconfirmedRetry {
-            index: 0,
+            index,
             search,
             author,
             attempts: vec![attempt],
@@ -272,6 +273,9 @@ impl UnconfirmedRetry {
 
     /// Asks the nodes that have become reachable, and deletes outdated values.
     async fn check(&mut self, node: &EventualNode) {
+        if self.is_finished() {
+            return;
+        }
         let inner = &node.inner;
         let Some(range) = inner.placements.range_of(&self.search.fetch.key) else {
             // The keyspace was dropped.

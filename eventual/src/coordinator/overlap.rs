@@ -35,7 +35,7 @@ pub(super) const REACHABILITY_INTERVAL: Duration = Duration::from_millis(20);
 pub enum Fallback {
     /// The range's leader did not respond. Eventual quorums still overlap each other.
     Leader,
-    /// A retry kept values that were written since its first attempt, or could not ask all primaries for that attempt.
+    /// A retry kept values that were written since its first attempt, or could not ask all nodes for that attempt.
     Retry,
     /// Fewer primaries responded than the level requires.
     Primaries,

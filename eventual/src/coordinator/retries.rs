@@ -36,12 +36,13 @@ pub(super) struct AttemptSearch {
 }
 
 impl AttemptSearch {
-    /// What the retry's receipt must report.
-    pub(super) fn fallback(&self, placement: &RangePlacement) -> Option<Fallback> {
-        let is_primary = |node: &NodeId| placement.holders.is_primary(*node);
+    /// What the retry's receipt must report. Reachable stand-ins do not count: `duplicates` is about to ask them.
+    pub(super) fn fallback(&self, inner: &Inner, placement: &RangePlacement) -> Option<Fallback> {
+        let is_missed =
+            |node: &NodeId| placement.holders.is_primary(*node) || !inner.peers.reachable(*node);
         self.remaining
             .iter()
-            .any(is_primary)
+            .any(is_missed)
             .then_some(Fallback::Retry)
     }
 }
@@ -123,13 +124,13 @@ impl Inner {
             }
         }
         drop(responses);
-        let search = AttemptSearch { fetch, remaining };
+        let has_all_primaries = !remaining.iter().any(|node| holders.is_primary(*node));
         // A put of a value that is still live restores nothing. Ladders need this check too: the log knows their
         // request ID only if the first attempt reached it.
-        if is_forgotten && !request.has_value_in(&state) && search.fallback(placement).is_none() {
+        if is_forgotten && !request.has_value_in(&state) && has_all_primaries {
             return Err(EventualError::RetryUnknown);
         }
-        Ok(Some(search))
+        Ok(Some(AttemptSearch { fetch, remaining }))
     }
 
     /// Sends `fetch` to those of `nodes` that are reachable, which may include this one. Yields `None` for each

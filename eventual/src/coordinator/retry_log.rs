@@ -23,7 +23,8 @@ impl RetryLog {
         RetryLog(log.group(INCARNATION_GROUP))
     }
 
-    fn next_index(&self) -> u64 {
+    /// The index that the next retry gets.
+    pub(super) fn next_index(&self) -> u64 {
         self.0.last().map_or(1, |last| last.index + 1)
     }
 
@@ -44,17 +45,16 @@ impl RetryLog {
         entries.into_iter().map(decode).collect()
     }
 
-    /// Appends a retry, and returns its index.
-    pub(super) fn append(&mut self, retry: &SavedRetry) -> (u64, SyncHandle) {
-        let index = self.next_index();
+    /// Appends a retry, and returns its sync.
+    pub(super) fn append(&mut self, retry: &SavedRetry) -> SyncHandle {
         let entry = LogEntry {
             term: TERM,
-            index,
+            index: self.next_index(),
             payload: retry.encode_to_vec().into(),
         };
         let (done, synced) = SyncHandle::pair();
         self.0.append(vec![entry], done);
-        (index, synced)
+        synced
     }
 
     /// Removes the retries up to and including `index`. After a crash they may be checked again, which is harmless.

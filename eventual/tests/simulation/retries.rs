@@ -106,6 +106,23 @@ fn a_first_attempt_that_was_never_replicated_stays_deleted() {
     }
 }
 
+#[test]
+fn a_retry_reports_that_an_unreachable_stand_in_may_have_its_first_attempt() {
+    with_world(async |world| {
+        let stand_in = PRIMARIES;
+        let others = world.all().filter(|at| *at != stand_in);
+        let others: Vec<_> = others.map(|at| world.id(at)).collect();
+        world.network.partition(&[world.id(stand_in)], &others);
+        sleep(TIMEOUT).await;
+        let first_tried = world.network.now();
+        put(world, stand_in, first_tried, false).await.unwrap();
+        let retry = put(world, 1, first_tried, true).await.unwrap();
+        assert_eq!(retry.fallback, Some(Fallback::Retry));
+        delete(world, 2).await;
+        assert_eq!(settled_values(world).await, 0);
+    });
+}
+
 /// Makes the first attempt, and lets all nodes forget its request ID. Returns its time.
 async fn forgotten_put(world: &SharedWorld) -> Timestamp {
     let first_tried = world.network.now();
