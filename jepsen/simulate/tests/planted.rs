@@ -12,7 +12,7 @@ use quorate_types::planted::{Bug, Bugs};
 use Symptom::{OnlyWithBug, Text};
 
 /// Maximum number of seeds to try per bug. The rarest bug appears in about one seed in fifty.
-const SEEDS_MAX: u64 = 300;
+const SEEDS_MAX: usize = 300;
 const HOUR_MS: i64 = 3_600_000;
 
 /// What shows that a run failed because of its planted bug.
@@ -32,15 +32,15 @@ fn assert_detected(first: u64, family: Family, work: Workload, bug: Bug, symptom
         planted: bug.into(),
         ..Options::default()
     };
-    find_failing_seed(first, &options, symptom);
+    find_failing_seed(first.., &options, symptom);
 }
 
-fn find_failing_seed(first: u64, options: &Options, symptom: Symptom) {
+fn find_failing_seed(seeds: impl Iterator<Item = u64>, options: &Options, symptom: Symptom) {
     let without_bug = Options {
         planted: Bugs::default(),
         ..options.clone()
     };
-    for seed in first..first + SEEDS_MAX {
+    for seed in seeds.take(SEEDS_MAX) {
         let problems_of = |options: &Options| {
             run(&Plan::from_seed(seed, options), &RunHandle::new(false)).problems
         };
@@ -55,8 +55,9 @@ fn find_failing_seed(first: u64, options: &Options, symptom: Symptom) {
             println!("seed {seed}: {problem}");
             return;
         }
+        println!("seed {seed} lacks the symptom; its problems: {problems:?}");
     }
-    panic!("no {symptom:?} in {SEEDS_MAX} seeds starting at {first}");
+    panic!("no {symptom:?} in {SEEDS_MAX} seeds");
 }
 
 /// The problems of three nodes that run the register workload with exactly these faults, all at once.
@@ -175,7 +176,7 @@ fn unreserved_compare_keys_are_detected() {
         planted: Bug::ReserveOnlyWrites.into(),
         ..Options::default()
     };
-    find_failing_seed(76, &options, Text("a cycle"));
+    find_failing_seed(76.., &options, Text("a cycle"));
 }
 
 #[test]
@@ -210,7 +211,7 @@ fn replacing_unseen_values_breaks_a_guarantee_of_levels() {
         planted: Bug::TentativeAsPut.into(),
         ..Options::default()
     };
-    find_failing_seed(0, &options, Text("no write was allowed to replace"));
+    find_failing_seed(0.., &options, Text("no write was allowed to replace"));
 }
 
 /// Release 2 had this bug. It is too rare for the default sweep to find it reliably.
@@ -239,28 +240,41 @@ fn lease_read_despite_a_wrong_clock_is_detected() {
     assert_eq!(problems_of(Bugs::default()), [""; 0]);
 }
 
-/// The simulator passed while release 2 had these bugs. Each seed is from the default sweep.
-#[test]
-#[ignore = "slow"]
-fn default_seeds_detect_bugs_of_release_2() {
-    for (seed, bug, symptom) in [
-        (97, Bug::UnverifiedSnapshot, Text("the earlier write")),
-        (152, Bug::TransferWithoutTimeout, OnlyWithBug),
-        (10, Bug::AbsorbWholeKeys, Text("oversized log entry")),
-        (16, Bug::DelayAsClockOffset, Text("unfounded refusal")),
-        (26, Bug::CounterExpiresInParts, Text("counters: partial")),
-        (37, Bug::DefaultTtlForLeasedKeys, Text("leases: expired")),
-        (3, Bug::DeleteAlwaysCounts, OnlyWithBug),
-        (37, Bug::EstimateIgnoresLosses, Text("estimate of")),
-        (1, Bug::NoCheckQuorum, OnlyWithBug),
-        (0, Bug::IgnoreStalledDisk, OnlyWithBug),
-        (8, Bug::ForwardToAnyProcess, OnlyWithBug),
-        (27, Bug::QuiescedAfterRestart, OnlyWithBug),
-    ] {
-        let options = Options {
-            planted: bug.into(),
-            ..Options::default()
-        };
-        find_failing_seed(seed, &options, symptom);
-    }
+/// Searches the default sweep. If the bug needs one of `needed`, skips the seeds without these workloads.
+fn assert_default_sweep_detects(first: u64, bug: Bug, needed: &[Workload], symptom: Symptom) {
+    let options = Options {
+        planted: bug.into(),
+        ..Options::default()
+    };
+    let seeds = (first..).filter(|seed| {
+        let workloads = Plan::from_seed(*seed, &options).workloads;
+        needed.is_empty() || needed.iter().any(|it| workloads.contains(it))
+    });
+    find_failing_seed(seeds, &options, symptom);
+}
+
+macro_rules! default_sweep_controls {
+    ($($name:ident: $bug:ident $(in $needed:ident)? from $first:literal causes $symptom:expr,)*) => {$(
+        #[test]
+        #[ignore = "slow: runs seeds until one fails"]
+        fn $name() {
+            assert_default_sweep_detects($first, Bug::$bug, &[$(Workload::$needed)?], $symptom);
+        }
+    )*};
+}
+
+// The simulator passed while release 2 had these bugs.
+default_sweep_controls! {
+    unverified_snapshot: UnverifiedSnapshot in Sequential from 97 causes Text("the earlier write"),
+    transfer_without_timeout: TransferWithoutTimeout from 152 causes OnlyWithBug,
+    absorb_whole_keys: AbsorbWholeKeys in LargeValues from 40 causes Text("oversized log entry"),
+    delay_as_clock_offset: DelayAsClockOffset from 16 causes Text("unfounded refusal"),
+    counter_expires_in_parts: CounterExpiresInParts in Counters from 26 causes Text("counters: partial"),
+    default_ttl_for_leased_keys: DefaultTtlForLeasedKeys in Leases from 37 causes Text("leases: expired"),
+    delete_always_counts: DeleteAlwaysCounts from 3 causes OnlyWithBug,
+    estimate_ignores_losses: EstimateIgnoresLosses from 37 causes Text("estimate of"),
+    no_check_quorum: NoCheckQuorum from 1 causes OnlyWithBug,
+    ignore_stalled_disk: IgnoreStalledDisk from 0 causes OnlyWithBug,
+    forward_to_any_process: ForwardToAnyProcess from 8 causes OnlyWithBug,
+    quiesced_after_restart: QuiescedAfterRestart from 27 causes OnlyWithBug,
 }
