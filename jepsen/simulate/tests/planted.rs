@@ -218,13 +218,16 @@ fn replacing_unseen_values_breaks_a_guarantee_of_levels() {
 #[test]
 #[ignore = "slow: searches many seeds"]
 fn token_applied_to_another_range_is_detected() {
-    assert_detected(
-        181,
-        Family::All,
-        Workload::Tokens,
-        Bug::TokenInAnyRange,
-        OnlyWithBug,
-    );
+    // With three nodes, each node that misses a split is a primary.
+    let options = Options {
+        family: Family::Network,
+        nodes: Some(3),
+        clients: Some(8),
+        workloads: vec![Workload::Tokens],
+        planted: Bug::TokenInAnyRange.into(),
+        ..Options::default()
+    };
+    find_failing_seed(15.., &options, Text("tokens: vanished"));
 }
 
 #[test]
@@ -267,7 +270,7 @@ macro_rules! default_sweep_controls {
 default_sweep_controls! {
     unverified_snapshot: UnverifiedSnapshot in Sequential from 97 causes Text("the earlier write"),
     transfer_without_timeout: TransferWithoutTimeout from 152 causes OnlyWithBug,
-    absorb_whole_keys: AbsorbWholeKeys in LargeValues from 40 causes Text("oversized log entry"),
+    absorb_whole_keys: AbsorbWholeKeys in LargeValues from 103 causes Text("oversized log entry"),
     delay_as_clock_offset: DelayAsClockOffset from 16 causes Text("unfounded refusal"),
     counter_expires_in_parts: CounterExpiresInParts in Counters from 26 causes Text("counters: partial"),
     default_ttl_for_leased_keys: DefaultTtlForLeasedKeys in Leases from 37 causes Text("leases: expired"),
