@@ -644,6 +644,8 @@ impl Inner {
         self.forget_decided_amounts();
         for replica in self.replicas_including_ended() {
             if self.has_ended(replica.range) {
+                // A partition can delay its removal indefinitely, and its memtable counts against all writes.
+                replica.flush_if_due();
                 continue;
             }
             self.unshare_counter(&replica);

@@ -158,8 +158,8 @@ impl Replica {
         self.appends.flush();
     }
 
-    /// Freezes the table for a flush if one is due, and purges the WAL entries that the table has on disk.
-    pub(crate) fn flush_and_purge(&self) -> Result<(), EventualError> {
+    /// Freezes the table for a flush if one is due.
+    pub(crate) fn flush_if_due(&self) {
         let state = self.state.lock();
         if self.table.wants_flush() {
             self.flush_appends();
@@ -173,6 +173,12 @@ impl Replica {
                 ),
             ]);
         }
+    }
+
+    /// Starts a flush if one is due, and purges the WAL entries that the table has on disk.
+    pub(crate) fn flush_and_purge(&self) -> Result<(), EventualError> {
+        self.flush_if_due();
+        let state = self.state.lock();
         let durable = self.table.durable().map_or(0, |position| position.index);
         let bytes_max = if self.log.node().is_compact() {
             COMPACT_PURGE_BYTES

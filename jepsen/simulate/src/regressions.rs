@@ -545,3 +545,47 @@ fn explain_notices_a_leader_that_only_hears_a_majority() {
         assert!(!linearizable.servable, "{linearizable:?}");
     });
 }
+
+/// The memtable of a range that had split was never flushed, so the node rejected writes for lack of memory.
+#[test]
+fn ended_replica_frees_its_memory_while_it_cannot_be_removed() {
+    let mut plan = plan(3, Workload::Mixed);
+    plan.settings.memory_bytes = 1 << 20;
+    plan.settings.flush_interval = TIMEOUT;
+    script(plan, async |world| {
+        let (parent, _) = world.locate(0);
+        let lagging = world.process(2).unwrap();
+        // No leader learns of this node's writes, so it must keep the parent's replica.
+        for at in world.all() {
+            let is_eventual = |body: &Body| matches!(body, Body::Eventual(_));
+            world
+                .network
+                .lose_matching(node_id(at), is_eventual, 10 * TIMEOUT);
+        }
+        world.block(|from, to| from == 2 || to == 2);
+        sleep(DETECTION_TIME).await;
+        world
+            .request_split(world.process(0).unwrap(), world.keyspace(), encode_key(50))
+            .await;
+        world
+            .until("the split", || world.locate(0).0 != parent)
+            .await;
+        for key in 0..100 {
+            world.try_put(2, key, key, Level::ONE).await.unwrap();
+        }
+        let unflushed = || lagging.raft.engine().backlog_bytes();
+        let before = unflushed();
+        world.network.heal();
+        world
+            .until("the parent ends", || !lagging.raft.catalog().serves(parent))
+            .await;
+        assert!(unflushed() > before / 2);
+
+        let is_flushed = || unflushed() < before / 2;
+        world
+            .eventually("a flush", 4 * TIMEOUT, is_flushed)
+            .await
+            .unwrap();
+        assert!(lagging.eventual.has_replica(parent));
+    });
+}
