@@ -386,6 +386,27 @@ fn lazy_write_is_deferred_for_a_bounded_time() {
 }
 
 #[test]
+fn deferred_append_shares_the_sync_of_the_next_request() {
+    simulate(async {
+        let disk = SimDisk::new();
+        let log = open(&disk, options()).unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let before = log.stats().syncs;
+        log.group(1).append_deferred(1, "deferred".into());
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert_eq!(log.stats().syncs, before);
+        assert!(!log.progress().is_waiting);
+        let (done, synced) = tokio::sync::oneshot::channel();
+        let done = Box::new(|result| done.send(result).unwrap());
+        log.group(2).purge(LogId { term: 1, index: 1 }, done);
+        synced.await.unwrap().unwrap();
+        assert_eq!(log.stats().syncs, before + 1);
+        let log = open(&disk.power_cut(1), options()).unwrap();
+        assert_eq!(log.group(1).read(1..2, 0).unwrap()[0].payload, "deferred");
+    });
+}
+
+#[test]
 fn ready_applies_backpressure() {
     simulate(async {
         let disk = SimDisk::new();

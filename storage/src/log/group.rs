@@ -309,6 +309,33 @@ impl GroupLog {
         fail_rejected(rejected);
     }
 
+    /// Appends an entry with the next index, without causing a sync. It is written before the next
+    /// request of any group, and lost if none follows.
+    ///
+    /// # Panics
+    /// If the payload exceeds [`LogOptions::entry_bytes_max`](super::LogOptions::entry_bytes_max).
+    pub fn append_deferred(&self, term: u64, payload: Bytes) {
+        assert!(
+            payload.len() as u64 <= self.node.options().entry_bytes_max(),
+            "an entry must fit in a segment"
+        );
+        let mut state = self.group.lock();
+        let entry = LogEntry {
+            term,
+            index: state.last().map_or(1, |last| last.index + 1),
+            payload,
+        };
+        let action = Action::Append {
+            first_ticket: state.push(&entry),
+            entries: vec![entry],
+        };
+        self.node.queue().defer(Item {
+            group: Arc::clone(&self.group),
+            action,
+            done: None,
+        });
+    }
+
     /// Replaces the vote.
     pub fn save_vote(&self, vote: Vote, done: Done) {
         let mut state = self.group.lock();

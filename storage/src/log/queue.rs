@@ -85,6 +85,8 @@ pub(super) struct Queue {
 #[derive(Default)]
 struct Inner {
     items: VecDeque<Item>,
+    /// Appends that join `items` with the next request.
+    deferred: Vec<Item>,
     /// Committed positions whose write is deferred, at most one per group.
     lazy: BTreeMap<u64, (Arc<Group>, Option<LogId>)>,
     /// Whether `lazy` has become non-empty since the worker last checked.
@@ -135,11 +137,22 @@ impl Queue {
             // A deferred committed position would otherwise be written after the removal.
             inner.lazy.remove(&item.group.id);
         }
-        inner.bytes += item.bytes();
-        inner.items.push_back(item);
+        let queue = &mut *inner;
+        for item in queue.deferred.drain(..).chain([item]) {
+            queue.bytes += item.bytes();
+            queue.items.push_back(item);
+        }
         drop(inner);
         self.notifier.notify();
         Ok(())
+    }
+
+    /// Keeps an append, for which no caller waits, until the next [`Queue::push`].
+    pub(super) fn defer(&self, item: Item) {
+        let mut inner = self.inner.lock();
+        if !inner.closing && inner.failure.is_none() {
+            inner.deferred.push(item);
+        }
     }
 
     /// Records a group's committed position for a deferred write.
