@@ -4,6 +4,8 @@
 //! Uses Dynamo's sloppy quorums and hinted handoff (DeCandia et al. 2007, sections 4.5 and 4.6), with dots
 //! instead of vector clocks. Not here: planning and storing a write (`local`), and reads (`read`).
 
+pub(crate) mod attempt_log;
+pub(crate) mod attempts;
 pub(crate) mod batching;
 pub(crate) mod dedup;
 pub(crate) mod duplicates;
@@ -20,7 +22,6 @@ pub(crate) mod removal;
 pub(crate) mod replicate;
 pub(crate) mod replication_stats;
 mod retries;
-mod retry_log;
 pub(crate) mod scan;
 pub mod staleness;
 pub(crate) mod write_observer;
@@ -148,7 +149,10 @@ impl WriteRequest {
     }
 
     /// Waits for the local disk, which may be stalled, until the last rung's deadline.
-    async fn await_disk<T>(&self, disk: impl Future<Output = T>) -> Result<T, EventualError> {
+    pub(crate) async fn await_disk<T>(
+        &self,
+        disk: impl Future<Output = T>,
+    ) -> Result<T, EventualError> {
         let done = tokio::time::timeout_at(self.last_deadline(), disk).await;
         done.map_err(|_| EventualError::TooFewAcks {
             required: 1,
@@ -264,6 +268,7 @@ impl EventualNode {
             placement: &placement,
             replica: &replica,
             known: &known,
+            search: search.as_ref(),
             is_primary,
             required_copies: u8::try_from(required_copies).unwrap_or(u8::MAX),
             fallback: collected.fallback(required_copies).max(
@@ -282,23 +287,11 @@ impl EventualNode {
         } else {
             writer.store(None)?
         };
-        let search = search.filter(|_| !applied.replayed && !applied.is_discarded);
-        let search_synced = search.and_then(|search| {
-            replica.flush_appends();
-            inner
-                .unconfirmed_retries
-                .add(search, &applied.record, request.author)
-        });
         let memory = rungs.iter().all(|rung| rung.memory) && !durability.folds;
         let pending_sync = match strong.met_rung {
             Some(_) => Some(durability.synced),
             None => writer.await_sync(&applied, durability, memory).await?,
         };
-        // Do not wait twice for a slow disk.
-        let awaits_disk = strong.met_rung.is_some() || !memory && pending_sync.is_none();
-        if let Some(synced) = search_synced.filter(|_| awaits_disk) {
-            synced.wait_at_most(request.local_sync_timeout()).await?;
-        }
         let stored_after = started.elapsed();
         if !is_decided_first {
             strong = self.try_strong_rungs(request, &applied.record).await;

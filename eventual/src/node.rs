@@ -33,6 +33,7 @@ use crate::anti_entropy::hinted_handoff::{self, HintedHandoff};
 use crate::anti_entropy::repair::{self, PeerClock, Repairer};
 use crate::anti_entropy::replica_moves::MoveState;
 use crate::chunks::Transfers;
+use crate::coordinator::attempt_log::AttemptLog;
 use crate::coordinator::batching::Lanes;
 use crate::coordinator::dedup::DedupTable;
 use crate::coordinator::duplicates::{self, UnconfirmedRetries};
@@ -131,6 +132,7 @@ pub(crate) struct Inner {
     pub(crate) copying: Copying,
     pub(crate) dedup: Mutex<DedupTable>,
     pub(crate) peer_writes: PeerWrites,
+    pub(crate) attempt_log: AttemptLog,
     pub(crate) unconfirmed_retries: UnconfirmedRetries,
     pub(crate) folds: Folds,
     pub(crate) held_hints: HeldHints,
@@ -222,7 +224,8 @@ impl EventualNode {
             committed_state,
         } = dependencies;
         let incarnation = next_incarnation(&log).await?;
-        let (unconfirmed_retries, retry_queue) = UnconfirmedRetries::open(&log)?;
+        let (unconfirmed_retries, retry_queue) = UnconfirmedRetries::new(node);
+        let attempt_log = AttemptLog::open(&log, |attempt| unconfirmed_retries.add(attempt))?;
         let inner = Arc::new(Inner {
             node,
             incarnation,
@@ -239,6 +242,7 @@ impl EventualNode {
             copying: Copying::default(),
             dedup: Mutex::default(),
             peer_writes: PeerWrites::default(),
+            attempt_log,
             unconfirmed_retries,
             folds: Folds::default(),
             held_hints: HeldHints::default(),
@@ -642,15 +646,16 @@ impl Inner {
         self.complete_inheritances();
         self.transfers.drop_idle();
         self.forget_decided_amounts();
+        self.expire_attempts();
         for replica in self.replicas_including_ended() {
+            // Every memtable counts against all writes, and a partition can keep that of an ended range indefinitely.
+            replica.flush_if_due();
             if self.has_ended(replica.range) {
-                // A partition can delay its removal indefinitely, and its memtable counts against all writes.
-                replica.flush_if_due();
                 continue;
             }
             self.unshare_counter(&replica);
-            let settled = settle_all(&replica).await;
-            let maintained = settled.and_then(|()| replica.flush_and_purge());
+            replica.purge_wal();
+            let maintained = settle_all(&replica).await;
             self.record_task(Task::EventualMaintenance, replica.range, &maintained);
             if let Err(error) = maintained {
                 tracing::error!(range = %replica.range, %error, "replica maintenance failed");

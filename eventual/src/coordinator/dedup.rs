@@ -31,8 +31,6 @@ pub(crate) struct AppliedRecord {
     pub(crate) removal: Option<Removal>,
     /// Whether the deltas were planned for the attempt of a ladder.
     pub(crate) is_ladder: bool,
-    /// Whether the log has applied them at that attempt.
-    pub(crate) is_committed: bool,
     /// Why the deltas may not replace all earlier writes.
     pub(crate) fallback: Option<Fallback>,
     /// The most copies that a rung required when it was planned. It has read no more primaries than that.
@@ -54,7 +52,6 @@ impl AppliedRecord {
             identity,
             has_deleted_key: self.removal == Some(Removal::All),
             is_ladder: self.is_ladder,
-            is_committed: self.is_committed,
             fallback: self.fallback.map_or("", Fallback::as_str).to_owned(),
         }
     }
@@ -144,14 +141,6 @@ impl DedupTable {
         known.written.as_ref().filter(|_| known.digest == digest)
     }
 
-    /// See [`AppliedRecord::is_committed`].
-    pub(crate) fn set_committed(&mut self, range: RangeId, id: RequestId) {
-        let known = self.known.get_mut(&(range, id));
-        if let Some(record) = known.and_then(|known| known.written.as_mut()) {
-            record.is_committed = true;
-        }
-    }
-
     /// Records that no forgotten write was first tried after `latest`, whatever its timestamp.
     pub(crate) fn limit_floor(&mut self, latest: Timestamp) {
         self.floor = self.floor.min(Some(latest));
@@ -214,7 +203,6 @@ mod tests {
             prerequisites: Vec::new(),
             removal: None,
             is_ladder: false,
-            is_committed: false,
             fallback: None,
             required_copies: 1,
         };

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::internal::Store;
+use quorate_proto::internal::{Store, WriteAttempt};
 use quorate_types::ExpiryClock;
 use quorate_types::causal::{
     Actor, Context, Delta, Dot, Dots, KeyState, Limits, Part, PlannedDelta, Update, WriteContext,
@@ -18,6 +18,7 @@ use super::held_hints::Hold;
 use super::late_writes::written_since;
 use super::overlap::Fallback;
 use super::removal::Removal;
+use super::retries::AttemptSearch;
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::node::Inner;
@@ -37,6 +38,8 @@ pub(crate) struct LocalWriter<'a> {
     pub(crate) replica: &'a Replica,
     /// The key's state on other replicas.
     pub(crate) known: &'a KeyState,
+    /// For a retry whose earlier attempt was not found.
+    pub(super) search: Option<&'a AttemptSearch>,
     pub(crate) is_primary: bool,
     pub(crate) required_copies: u8,
     /// Why `known` may be incomplete.
@@ -56,6 +59,8 @@ pub(crate) struct AppliedWrite {
     pub(crate) replayed: bool,
     /// Whether its deltas were emptied, and only fill the gap of their dots.
     pub(crate) is_discarded: bool,
+    /// Its entry in the attempt log, if it is a ladder that this attempt has planned.
+    pub(crate) attempt: Option<Box<WriteAttempt>>,
 }
 
 /// The progress of a stored write to the coordinator's disk; see `LocalWrite`.
@@ -153,6 +158,7 @@ impl LocalWriter<'_> {
             Duration::ZERO
         };
         let (mut planned_from, mut removal, mut fallback) = (None, None, self.fallback);
+        let mut attempt = None;
         let plan_deltas = |stored: &KeyState, actor, last| {
             let mut view = Cow::Borrowed(own_view.as_ref().unwrap_or(stored));
             if !known.context().is_empty() {
@@ -196,6 +202,7 @@ impl LocalWriter<'_> {
                         .add_undecided(&request.key, &amounts.map(|(dot, _)| dot).collect());
                 }
             }
+            attempt = self.record_attempt(&planned, &view, Dot::new(actor, last + 1), is_ladder);
             removal = (request.update == Update::Delete).then(|| {
                 Removal::classify(placement.policy, &view, &planned, ExpiryClock { now, lead })
             });
@@ -241,7 +248,6 @@ impl LocalWriter<'_> {
                 prerequisites,
                 removal,
                 is_ladder,
-                is_committed: false,
                 fallback,
                 required_copies: self.required_copies,
             },
@@ -249,6 +255,7 @@ impl LocalWriter<'_> {
             state: written.state,
             is_in_view,
             replayed: false,
+            attempt: attempt.filter(|_| is_ladder).map(Box::new),
             is_discarded: false,
         };
         Ok((
@@ -300,6 +307,7 @@ impl LocalWriter<'_> {
             state,
             is_in_view,
             replayed: true,
+            attempt: None,
             is_discarded: false,
         };
         Ok((
@@ -422,7 +430,6 @@ fn record_of(store: Store) -> Result<AppliedRecord, EventualError> {
         prerequisites: Vec::new(),
         removal: store.has_deleted_key.then_some(Removal::All),
         is_ladder: store.is_ladder,
-        is_committed: store.is_committed,
         fallback: Fallback::from_name(&store.fallback),
         required_copies: u8::try_from(store.holders_wanted).unwrap_or(u8::MAX),
     })

@@ -276,7 +276,13 @@ impl Inner {
                 self.peer_writes.find(range, placement, key, write)
             }
         });
+        let attempts = match fetch.write.filter(|_| is_retry) {
+            Some(write) => self.logged_attempts(range, placement, key, write)?,
+            None => Some(Vec::new()),
+        };
         Ok(Fetched {
+            has_pending_attempt: attempts.is_none(),
+            attempts: attempts.unwrap_or_default(),
             primary,
             state: state.map(|state| state.encode()).unwrap_or_default(),
             tentative: primary && replica.has_row(key)?,

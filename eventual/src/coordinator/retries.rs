@@ -12,13 +12,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use quorate_proto::internal::{Fetch, Fetched, Store, WriteIdentity};
-use quorate_types::causal::{KeyState, Update};
+use quorate_proto::internal::write_attempt::{LogEffect, Search};
+use quorate_proto::internal::{Fetch, Fetched, Store, WriteAttempt, WriteIdentity};
+use quorate_types::causal::{Dot, KeyState, PlannedDelta, Update};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
-use quorate_types::{ClientId, NodeId, RangeId, RequestId, Timestamp};
+use quorate_types::{ClientId, NodeId, RangeId, RequestId, Timestamp, stable_hash};
 use tokio::time::Instant;
 
 use super::WriteRequest;
+use super::attempts::{self, Attempts};
+use super::local::LocalWriter;
 use super::overlap::Fallback;
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
@@ -30,9 +33,11 @@ const SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
 /// A search that has found no earlier attempt so far.
 pub(super) struct AttemptSearch {
     /// The request that asks a node for the attempt.
-    pub(super) fetch: Fetch,
+    fetch: Fetch,
     /// The other nodes that have not responded to it.
-    pub(super) remaining: Vec<NodeId>,
+    remaining: Vec<NodeId>,
+    /// The nodes that have coordinated an attempt, but cannot provide its deltas.
+    coordinators: Vec<NodeId>,
 }
 
 impl AttemptSearch {
@@ -49,7 +54,7 @@ impl AttemptSearch {
 
 impl WriteRequest {
     /// Whether a coordinator applies it without knowing its earlier attempts, and it may add a value.
-    pub(super) fn may_restore_value(&self) -> bool {
+    pub(crate) fn may_restore_value(&self) -> bool {
         self.is_from_client()
             && self.update.is_repeatable()
             && !matches!(self.update, Update::Delete | Update::Remove(_))
@@ -64,12 +69,52 @@ impl WriteRequest {
     }
 }
 
+impl LocalWriter<'_> {
+    /// Adds the deltas that were planned from `view` to the attempt log, and continues the search of a retry. Call it
+    /// before they are stored. Returns `None` if a duplicate of them would restore nothing.
+    pub(super) fn record_attempt(
+        &self,
+        planned: &[PlannedDelta],
+        view: &KeyState,
+        first: Dot,
+        is_ladder: bool,
+    ) -> Option<WriteAttempt> {
+        let (request, placement) = (self.request, self.placement);
+        let adds_value = request.may_restore_value() && planned.iter().any(|it| it.value.is_some());
+        let identity = request.identity(placement).filter(|_| adds_value)?;
+        let search = self.search.map(|search| {
+            let nodes = search.remaining.iter().chain(&search.coordinators);
+            Box::new(Search {
+                fetch: Some(search.fetch.clone()),
+                nodes: nodes.map(|node| node.0).collect(),
+                author: request.author.0,
+            })
+        });
+        let mut attempt = WriteAttempt {
+            identity: Some(identity),
+            key_hash: stable_hash(&request.key),
+            range: request.range.0,
+            timestamp: request.timestamp.0,
+            search: search.filter(|it| !it.nodes.is_empty()),
+            ..attempts::describe(planned, view, first, placement.policy.is_typed())
+        };
+        // The log lets a retry replace only what its deltas replace.
+        if is_ladder && !request.is_retry {
+            attempt.set_log_effect(LogEffect::Unknown);
+        }
+        self.inner.attempt_log.append(&attempt);
+        self.inner.unconfirmed_retries.add(&attempt);
+        attempt.search = None;
+        Some(attempt)
+    }
+}
+
 impl Inner {
     /// Asks the primaries for an earlier attempt of a retry, and records it in `peer_writes`. Returns `None` if the
     /// attempt was found or does not matter.
     ///
     /// # Errors
-    /// [`EventualError::RetryUnknown`] if the attempt may have been deleted, and no node will ever report it.
+    /// [`EventualError::RetryUnknown`] if the attempt may have been deleted, and no node has its deltas.
     pub(super) async fn search_attempts(
         &self,
         request: &WriteRequest,
@@ -109,6 +154,7 @@ impl Inner {
             + (SEARCH_TIMEOUT + farthest.unwrap_or_default())
                 .min((request.first_deadline() - now) / 4);
         let (mut is_forgotten, mut state) = (false, KeyState::default());
+        let (mut attempts, mut coordinators) = (Attempts::default(), Vec::new());
         let mut responses = self.fetch_from(asked, range, &fetch);
         while let Ok(Some(response)) = tokio::time::timeout_at(deadline, responses.next()).await {
             let Some((node, fetched)) = response else {
@@ -119,18 +165,29 @@ impl Inner {
             }
             remaining.retain(|other| *other != node);
             is_forgotten |= fetched.may_have_forgotten;
+            if fetched.has_pending_attempt || !fetched.attempts.is_empty() {
+                coordinators.push(node);
+            }
+            for attempt in &fetched.attempts {
+                attempts.add(attempt)?;
+            }
             if !fetched.state.is_empty() {
                 state.join(&KeyState::decode(&fetched.state)?);
             }
         }
         drop(responses);
         let has_all_primaries = !remaining.iter().any(|node| holders.is_primary(*node));
+        let is_removed = attempts.removed_values(&state).next().is_some();
         // A put of a value that is still live restores nothing. Ladders need this check too: the log knows their
         // request ID only if the first attempt reached it.
-        if is_forgotten && !request.has_value_in(&state) && has_all_primaries {
+        if (is_removed || is_forgotten && has_all_primaries) && !request.has_value_in(&state) {
             return Err(EventualError::RetryUnknown);
         }
-        Ok(Some(AttemptSearch { fetch, remaining }))
+        Ok(Some(AttemptSearch {
+            fetch,
+            remaining,
+            coordinators,
+        }))
     }
 
     /// Sends `fetch` to those of `nodes` that are reachable, which may include this one. Yields `None` for each
@@ -158,6 +215,30 @@ impl Inner {
             .filter(is_reachable)
             .map(fetch_at)
             .collect()
+    }
+
+    /// The attempts of a write in this node's attempt log whose dots are valid in `range`. `None` while one of them
+    /// is a ladder that waits for the log.
+    ///
+    /// # Errors
+    /// [`EventualError`] if the WAL cannot be read.
+    pub(super) fn logged_attempts(
+        &self,
+        range: RangeId,
+        placement: &RangePlacement,
+        key: &[u8],
+        identity: WriteIdentity,
+    ) -> Result<Option<Vec<WriteAttempt>>, EventualError> {
+        let find = || self.attempt_log.find(identity, stable_hash(key));
+        let mut found = find()?;
+        let mut values = found.iter().filter_map(|it| it.values.first());
+        let is_held = values.any(|it| !self.held_hints.is_released(key, attempts::dot_of(it)));
+        // A ladder may have recorded its outcome, and released its deltas, since the first lookup.
+        if is_held || !found.is_empty() && find()? != found {
+            return Ok(None);
+        }
+        found.retain(|it| it.range == range.0 || placement.ancestors.contains(&RangeId(it.range)));
+        Ok(Some(found))
     }
 
     /// An attempt of a write that this node has coordinated or received.
@@ -193,6 +274,20 @@ impl Inner {
         )?;
         let is_released = self.held_hints.is_released(key, record.dot);
         is_released.then(|| record.to_store(key.clone(), Some(identity)))
+    }
+
+    /// Purges the attempt log. An unreachable node may have stored retries, and will ask for their attempts.
+    pub(crate) fn expire_attempts(&self) {
+        // Each range has all nodes as its primaries or stand-ins.
+        let mut replicas = self.replicas_including_ended().into_iter();
+        let placement = replicas.find_map(|replica| self.placements.place(replica.range));
+        let holders = placement.iter().map(|it| &it.holders);
+        let mut nodes = holders.flat_map(|it| it.primaries.iter().chain(&it.stand_ins));
+        let is_reachable = |node: &NodeId| *node == self.node || self.peers.reachable(*node);
+        self.attempt_log.expire(nodes.all(is_reachable));
+        if !self.peers.has_disk_space(false) {
+            self.attempt_log.shrink_to(0);
+        }
     }
 
     /// Whether this node would remember a write that was first tried at that time, had it coordinated it.

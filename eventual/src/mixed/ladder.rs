@@ -10,15 +10,18 @@
 use std::collections::BTreeMap;
 
 use quorate_proto::changes;
-use quorate_proto::internal::{self as wire, Command, LadderOutcome, command::Operation};
+use quorate_proto::internal::write_attempt::LogEffect;
+use quorate_proto::internal::{
+    self as wire, Command, LadderOutcome, WriteAttempt, command::Operation,
+};
+use quorate_types::Revision;
 use quorate_types::causal::{Delta, Dot, Dots, KeyState, Update, WriteError};
-use quorate_types::{RangeId, RequestId, Revision};
 use tokio::time::Instant;
 
-use crate::coordinator::StrongOutcome;
-use crate::coordinator::dedup::{AppliedRecord, DedupTable};
+use crate::coordinator::dedup::AppliedRecord;
 use crate::coordinator::local::{AppliedWrite, LocalWriter, Stored, decode_all};
 use crate::coordinator::removal::Removal;
+use crate::coordinator::{StrongOutcome, attempts};
 use crate::error::EventualError;
 use crate::mixed::propose::{ProposeError, TOO_LARGE, differs};
 use crate::node::dots_from_wire;
@@ -50,8 +53,16 @@ impl LocalWriter<'_> {
         }
         let outcome = self.try_rungs(&held.record, strong).await?;
         self.add_replaced(&mut held.record, &outcome)?;
-        // An earlier attempt may have acknowledged these deltas. They can then go only if the log has the same write.
-        let is_discarded = outcome.has_other_dots || outcome.is_reused && !held.replayed;
+        // An earlier attempt may have acknowledged these deltas. They can then go only if the log has the same write,
+        // and if they have no value whose removal `duplicates` would take for a client's delete.
+        let is_discarded = if held.replayed {
+            outcome.has_other_dots && !request.may_restore_value()
+        } else {
+            outcome.has_other_dots || outcome.is_reused
+        };
+        if let Some(attempt) = &mut held.attempt {
+            self.record_outcome(attempt, &outcome, is_discarded).await?;
+        }
         let replayed = held.replayed || outcome.is_replayed;
         // If the range has ended meanwhile, its successor delivers the hint.
         let published = self.publish(&held, hold.dots(), is_discarded);
@@ -59,13 +70,29 @@ impl LocalWriter<'_> {
         (applied.replayed, applied.is_discarded) = (replayed, is_discarded);
         strong.is_reused = outcome.is_reused && is_discarded;
         if strong.met_rung.is_some() {
-            if !is_discarded {
-                applied.record.is_committed = true;
-                self.update_dedup(DedupTable::set_committed);
-            }
             self.report_committed(&mut applied, &outcome)?;
         }
         Ok((applied, durability))
+    }
+
+    /// Adds the log's response to the attempt log. Call it while the deltas are held.
+    async fn record_outcome(
+        &self,
+        attempt: &mut WriteAttempt,
+        outcome: &LadderOutcome,
+        is_discarded: bool,
+    ) -> Result<(), EventualError> {
+        let log = &self.inner.attempt_log;
+        if is_discarded {
+            attempt.set_log_effect(LogEffect::Discarded);
+            log.append(attempt);
+            // If a crash lost this entry, the empty deltas on other nodes would look like a client's delete.
+            self.request.await_disk(log.sync().wait()).await??;
+        } else if outcome.revision != 0 && !outcome.is_replayed {
+            attempts::set_applied(attempt, outcome)?;
+            log.append(attempt);
+        }
+        Ok(())
     }
 
     /// Why the log is not asked, if there is a reason.
@@ -200,7 +227,7 @@ impl LocalWriter<'_> {
         };
         if is_discarded {
             record.deltas = dots.iter().map(|dot| Delta::no_op(*dot).encode()).collect();
-            self.update_dedup(DedupTable::remove);
+            self.forget_request_id();
             self.replica.submit_step(&delete_hints)?;
         }
         let published = self.store_again(record, None)?;
@@ -211,12 +238,12 @@ impl LocalWriter<'_> {
         Ok(published)
     }
 
-    /// Changes this write's entry in the coordinator's table of request IDs.
-    fn update_dedup(&self, update: fn(&mut DedupTable, RangeId, RequestId)) {
+    /// Removes this write from the coordinator's table of request IDs.
+    fn forget_request_id(&self) {
         if let Some((id, _)) = self.request.request_id {
             let mut dedup = self.inner.dedup.lock();
             let range = dedup.range_of(self.request.range, &self.placement.ancestors, id);
-            update(&mut dedup, range, id);
+            dedup.remove(range, id);
         }
     }
 

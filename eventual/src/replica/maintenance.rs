@@ -175,9 +175,8 @@ impl Replica {
         }
     }
 
-    /// Starts a flush if one is due, and purges the WAL entries that the table has on disk.
-    pub(crate) fn flush_and_purge(&self) -> Result<(), EventualError> {
-        self.flush_if_due();
+    /// Purges the WAL entries that the table has on disk.
+    pub(crate) fn purge_wal(&self) {
         let state = self.state.lock();
         let durable = self.table.durable().map_or(0, |position| position.index);
         let bytes_max = if self.log.node().is_compact() {
@@ -193,6 +192,5 @@ impl Replica {
             state.purged = durable;
             self.log.purge(id, Box::new(|_| {}));
         }
-        Ok(())
     }
 }

@@ -83,8 +83,7 @@ fn a_first_attempt_that_was_never_replicated_stays_deleted() {
         [(true, 0, 0), (false, 0, 2), (true, 2, 0), (false, 2, 2)]
     {
         with_world(async |world| {
-            let others: Vec<_> = world.all().skip(1).map(|at| world.id(at)).collect();
-            world.network.partition(&[world.id(0)], &others);
+            isolate(world, 0);
             let first_tried = world.network.now();
             put(world, 0, first_tried, false).await.unwrap();
             world.kill(0);
@@ -110,9 +109,7 @@ fn a_first_attempt_that_was_never_replicated_stays_deleted() {
 fn a_retry_reports_that_an_unreachable_stand_in_may_have_its_first_attempt() {
     with_world(async |world| {
         let stand_in = PRIMARIES;
-        let others = world.all().filter(|at| *at != stand_in);
-        let others: Vec<_> = others.map(|at| world.id(at)).collect();
-        world.network.partition(&[world.id(stand_in)], &others);
+        isolate(world, stand_in);
         sleep(TIMEOUT).await;
         let first_tried = world.network.now();
         put(world, stand_in, first_tried, false).await.unwrap();
@@ -121,6 +118,70 @@ fn a_retry_reports_that_an_unreachable_stand_in_may_have_its_first_attempt() {
         delete(world, 2).await;
         assert_eq!(settled_values(world).await, 0);
     });
+}
+
+fn isolate(world: &World, node: usize) {
+    let others = world.all().filter(|at| *at != node);
+    let others: Vec<_> = others.map(|at| world.id(at)).collect();
+    world.network.partition(&[world.id(node)], &others);
+}
+
+/// Restarts all nodes once their writes have left the WAL.
+async fn flush_and_restart(world: &SharedWorld, after: Duration) {
+    sleep(after).await;
+    world.all().for_each(|at| world.cut_power(at));
+    for at in world.all() {
+        world.restart(at).await;
+    }
+    sleep(TIMEOUT).await;
+}
+
+#[test]
+fn duplicates_are_deleted_together_after_a_long_partition_and_restarts() {
+    for isolated in [0, PRIMARIES] {
+        for (first, second) in [(isolated, 1), (1, isolated)] {
+            for (is_deleted, expected) in [(true, 0), (false, 2)] {
+                with_world(async |world| {
+                    isolate(world, isolated);
+                    sleep(TIMEOUT).await;
+                    let first_tried = world.network.now();
+                    put(world, first, first_tried, false).await.unwrap();
+                    put(world, second, first_tried, true).await.unwrap();
+                    flush_and_restart(world, RECOVERY_TIMEOUT).await;
+                    if is_deleted {
+                        delete(world, 2).await;
+                    }
+                    assert_eq!(
+                        settled_values(world).await,
+                        expected,
+                        "{first}, then {second}"
+                    );
+                });
+            }
+        }
+    }
+}
+
+#[test]
+fn a_retry_after_a_delete_and_a_restart_restores_nothing_during_a_partition() {
+    for (isolated, is_stored) in [(0, true), (1, true), (2, false)] {
+        with_world(async |world| {
+            let first_tried = world.network.now();
+            put(world, 0, first_tried, false).await.unwrap();
+            sleep(TIMEOUT).await;
+            delete(world, 2).await;
+            sleep(TIMEOUT).await;
+            isolate(world, isolated);
+            flush_and_restart(world, TIMEOUT).await;
+            let retry = put(world, 1, first_tried, true).await;
+            assert_eq!(retry.is_ok(), is_stored, "{retry:?}");
+            assert_eq!(
+                settled_values(world).await,
+                0,
+                "node {isolated} is isolated"
+            );
+        });
+    }
 }
 
 /// Makes the first attempt, and lets all nodes forget its request ID. Returns its time.

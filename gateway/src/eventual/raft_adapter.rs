@@ -389,8 +389,14 @@ impl CommittedState for RaftCommittedState {
             has_deleted_key,
             ..LadderOutcome::default()
         };
-        if let ApplyOutcome::Updated { replaced, .. } = &applied.outcome {
+        if let ApplyOutcome::Updated {
+            replaced,
+            newest_replaced,
+            ..
+        } = &applied.outcome
+        {
             outcome.replaced = replaced.to_bytes();
+            outcome.newest_replaced = newest_replaced.0;
         }
         if let Some(delta) = first_delta.filter(|_| applied.replayed) {
             let dot = [Delta::decode(&delta)?.dot].into_iter().collect();

@@ -54,22 +54,20 @@ impl Machine {
             self.write_live_values(after.revision, key, &after.live, store)?;
         }
         let existed = before.iter().any(|(_, value)| value.is_visible(now));
+        let gone = before.iter().filter(|(dot, _)| {
+            let found = after.live.binary_search_by_key(dot, |(dot, _)| *dot);
+            found.is_err()
+        });
+        let newest_replaced = gone.clone().map(|(_, value)| value.timestamp).max();
         let replaced = whole_key.unwrap_or_else(|| {
-            let is_gone = |dot| {
-                after
-                    .live
-                    .binary_search_by_key(dot, |(dot, _)| *dot)
-                    .is_err()
-            };
-            before
-                .iter()
-                .filter(|(dot, value)| is_gone(dot) && !Part::is_amount(&value.payload))
+            gone.filter(|(_, value)| !Part::is_amount(&value.payload))
                 .map(|(dot, _)| *dot)
                 .collect()
         });
         Ok(ApplyOutcome::Updated {
             is_linearizable: after.is_linearizable,
             replaced: Box::new(replaced),
+            newest_replaced: newest_replaced.unwrap_or(Timestamp(0)),
             has_deleted_key: existed && after.live.is_empty(),
             live: if matches!(results, Results::Wanted) {
                 after.live

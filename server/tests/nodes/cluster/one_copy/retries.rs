@@ -226,13 +226,15 @@ fn attempts_on_both_sides_of_a_partition_are_removed_together() {
             (majority, isolated, Some(majority)),
             (majority, isolated, Some(isolated)),
             (isolated, majority, Some(majority)),
+            (isolated, majority, Some(isolated)),
             (majority, isolated, None),
+            (isolated, majority, None),
         ] {
             let key = format!("{at}: {first}, then {second}, removed at {remover:?}");
             keyspace.world.isolate(isolated);
             sleep(SETTLE).await;
             let id = keyspace.new_id();
-            let first = keyspace
+            keyspace
                 .send(first, &key, write.clone(), at, id)
                 .await
                 .unwrap();
@@ -249,9 +251,59 @@ fn attempts_on_both_sides_of_a_partition_are_removed_together() {
                     .write(node, &key, removal.clone(), "eventual:one")
                     .await;
             }
-            // Only the log's own order can remove what it has applied.
-            let is_kept = remover.is_none() || remover == Some(isolated) && first.is_linearizable();
-            assert_eq!(!keyspace.settled(&key).await.is_empty(), is_kept, "{key}");
+            assert_eq!(
+                keyspace.settled(&key).await.is_empty(),
+                remover.is_some(),
+                "{key}"
+            );
         }
     });
+}
+
+#[test]
+fn ladders_that_got_no_response_from_the_log_are_removed_together() {
+    for (remover, expected) in [(Some(0), 0), (Some(1), 0), (None, 2)] {
+        with_cluster(29, async |world| {
+            let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+            let (id, nodes) = (keyspace.new_id(), [keyspace.leader, keyspace.followers[0]]);
+            nodes.into_iter().for_each(|node| world.isolate(node));
+            let first = keyspace.send(nodes[0], "k", put("v"), LADDER, id).await;
+            let id = retry_of(&keyspace, id);
+            let retry = keyspace.send(nodes[1], "k", put("v"), LADDER, id).await;
+            assert!(!first.unwrap().is_linearizable() && !retry.unwrap().is_linearizable());
+            if let Some(at) = remover {
+                keyspace
+                    .write(nodes[at], "k", Update::Delete, "eventual:one")
+                    .await;
+            }
+            sleep(SETTLE).await;
+            assert_eq!(keyspace.settled("k").await.len(), expected, "{remover:?}");
+        });
+    }
+}
+
+#[test]
+fn further_attempts_of_a_committed_ladder_do_not_erase_it() {
+    for delay_ms in [0, 50, 200, 400] {
+        with_cluster(30, async |world| {
+            let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+            let (id, isolated) = (keyspace.new_id(), keyspace.followers[0]);
+            let send = async |node, id| {
+                keyspace
+                    .send(node, "k", put("v"), LADDER, id)
+                    .await
+                    .unwrap()
+            };
+            world.isolate(isolated);
+            assert!(send(keyspace.leader, id).await.is_linearizable());
+            // Depending on the delay, the log discards the second attempt, or an eventual rung publishes it.
+            let heal = async {
+                sleep(Duration::from_millis(delay_ms)).await;
+                world.network.heal();
+            };
+            tokio::join!(send(isolated, retry_of(&keyspace, id)), heal);
+            send(isolated, retry_of(&keyspace, id)).await;
+            assert!(!keyspace.settled("k").await.is_empty(), "{delay_ms} ms");
+        });
+    }
 }
