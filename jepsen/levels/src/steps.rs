@@ -10,6 +10,7 @@ use crate::workload::HISTORY;
 const LINEARIZABLE: &str = "linearizable";
 const ONE: &str = "eventual:one";
 const ALL: &str = "eventual:all";
+const LOG_THEN_ONE: &str = "linearizable@300ms > eventual:one";
 /// Ladders are listed repeatedly to make them more likely.
 const EVENTUAL_LADDERS: [&str; 10] = [
     ONE,
@@ -26,7 +27,7 @@ const EVENTUAL_LADDERS: [&str; 10] = [
 const LOG_WRITE_LADDERS: [&str; 4] = [
     LINEARIZABLE,
     LINEARIZABLE,
-    "linearizable@300ms > eventual:one",
+    LOG_THEN_ONE,
     "linearizable@200ms > eventual:quorum@150ms > eventual:one",
 ];
 const LOG_READ_LADDERS: [&str; 8] = [
@@ -265,7 +266,9 @@ impl Worker {
         let value = self.workload.unique();
         let key = format!("{}/retried-{value}", DIRECTORIES[0]);
         let request = |action| Request::new(Keyspace::Values, &key, action, ONE);
+        let ladder = self.pick(&[ONE, LOG_THEN_ONE]);
         let put = self.call(Request {
+            ladder,
             loss: Some(RETRY_DELAY),
             ..request(Action::Put(value))
         });

@@ -297,6 +297,11 @@ impl Run {
             self.burst().await;
         };
         join(watch, load).await;
+        // Duplicates of retries must be found without the node's memory.
+        if self.rng.percent(50) {
+            self.enter(Health::Faulty);
+            self.crash(at);
+        }
     }
 
     async fn stop(&mut self, at: usize) {

@@ -332,6 +332,6 @@ fn a_retry_restores_no_deleted_value() {
             check(isolated, &[1]),
             check(Health::Faulty, &[1])
         ],
-        ["", "safe-retry", ""]
+        ["", "safe-retry", "safe-retry"]
     );
 }

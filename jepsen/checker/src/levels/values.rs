@@ -63,16 +63,6 @@ impl Version<'_> {
         }
     }
 
-    /// Whether this write replaces all copies of `old` once the cluster has converged. A restart can make nodes
-    /// forget which copies belong together, and the copy of a ladder may be the log's.
-    fn must_replace_retry(&self, old: &Self) -> bool {
-        let has_no_restart =
-            |call: &Call| matches!(call.period.health, Health::Healthy | Health::Isolated(_));
-        has_no_restart(old.call)
-            && !old.call.ladder.starts_with("linearizable")
-            && self.must_replace_a_copy(old).is_some()
-    }
-
     pub(super) fn may_replace(&self, old: &Self) -> bool {
         let is_in_scope = match &self.write.replaces {
             Replaces::All => true,
@@ -205,7 +195,7 @@ impl<'a> Response<'a, '_> {
             let Some(replaced) = new.must_replace(old) else {
                 let is_restored = self.call.period.health == Health::Converged
                     && new.call.precedes(self.call)
-                    && new.must_replace_retry(old);
+                    && new.must_replace_a_copy(old).is_some();
                 let (summary, calls) =
                     ("a retry restored a value", [old.call, new.call, self.call]);
                 return is_restored.then(|| Violation::new(Guarantee::SafeRetry, summary, &calls));
