@@ -1,6 +1,8 @@
 //! One node's part of the eventual store: its replicas, its handlers for peer requests, and its background
 //! tasks.
 
+mod maintenance;
+
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
@@ -18,7 +20,7 @@ use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::Engine;
 use quorate_storage::log::{LogError, NodeLog, Vote};
 use quorate_types::causal::{Actor, Clock, Dots, KeyState};
-use quorate_types::limits::{CLOCK_OFFSET_MAX, MESSAGE_MAX_BYTES};
+use quorate_types::limits::MESSAGE_MAX_BYTES;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId, Task};
 use tokio::sync::oneshot;
@@ -57,10 +59,6 @@ use crate::succession::copying::{self, Copying};
 
 /// Incarnation numbers reserved per disk. A node's next disk starts above them.
 const INCARNATIONS_PER_DISK: u32 = 1 << 24;
-/// Pause between maintenance rounds.
-const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(200);
-/// Most expiry batches per replica in one round. Later rounds remove the rest.
-const EXPIRE_STEPS_MAX: usize = 16;
 /// Bytes of a message between nodes that are reserved for the transport's envelope.
 const ENVELOPE_BYTES: usize = 65 << 10;
 
@@ -262,16 +260,8 @@ impl EventualNode {
             tasks: Mutex::default(),
         });
         inner.open_stored_replicas()?;
-        let weak = Arc::downgrade(&inner);
-        let maintenance = tokio::spawn(async move {
-            loop {
-                tokio::time::sleep(MAINTENANCE_INTERVAL).await;
-                let Some(inner) = weak.upgrade() else { return };
-                inner.run_maintenance().await;
-            }
-        });
         let mut tasks = inner.tasks.lock();
-        tasks.push(maintenance.abort_handle());
+        tasks.push(maintenance::start(&inner));
         tasks.push(crate::replica_registry::start(&inner));
         tasks.push(copying::start(&inner));
         tasks.push(crate::mixed::absorb::start(&inner));
@@ -639,85 +629,6 @@ impl Inner {
         self.handle_stores(range, stores, reply);
         let response = receiver.await.ok().and_then(|reply| reply.response);
         response.ok_or_else(|| EventualError::Log(Arc::new(LogError::Closed)))
-    }
-
-    /// Runs one round of periodic maintenance.
-    async fn run_maintenance(&self) {
-        self.complete_inheritances();
-        self.transfers.drop_idle();
-        self.forget_decided_amounts();
-        self.expire_attempts();
-        for replica in self.replicas_including_ended() {
-            // Every memtable counts against all writes, and a partition can keep that of an ended range indefinitely.
-            replica.flush_if_due();
-            if self.has_ended(replica.range) {
-                continue;
-            }
-            self.unshare_counter(&replica);
-            replica.purge_wal();
-            let maintained = settle_all(&replica).await;
-            self.record_task(Task::EventualMaintenance, replica.range, &maintained);
-            if let Err(error) = maintained {
-                tracing::error!(range = %replica.range, %error, "replica maintenance failed");
-            }
-            self.build_tree(&replica).await;
-            if replica.is_copy() {
-                continue;
-            }
-            let expired = self.expire(&replica).await;
-            self.record_task(Task::Expiry, replica.range, &expired);
-            if let Err(error) = expired {
-                tracing::error!(range = %replica.range, %error, "failed to remove expired values");
-            }
-            if let Ok(placement) = self.placement(replica.range) {
-                HintedHandoff::new(self).sweep_hints(&replica, &placement);
-            }
-        }
-        let hint_bytes = self.hint_bytes();
-        let is_full = hint_bytes > self.options.hints_max_bytes;
-        self.were_hints_full.store(is_full, Ordering::Relaxed);
-        metrics::gauge!("quorate_hint_bytes").set(hint_bytes as f64);
-        metrics::gauge!("quorate_repair_lag_seconds")
-            .set(Repairer::new(self).repair_lag().as_secs_f64());
-    }
-
-    /// Finishes building a replica's Merkle tree.
-    async fn build_tree(&self, replica: &Replica) {
-        if is_planted(Bug::LeaveTreesCold) {
-            return;
-        }
-        loop {
-            match replica.build_tree_step() {
-                Ok(false) => break,
-                Ok(true) => tokio::task::yield_now().await,
-                Err(error) => {
-                    tracing::error!(range = %replica.range, %error, "failed to build Merkle tree");
-                    break;
-                }
-            }
-        }
-    }
-
-    /// Removes values that have expired on every clock within the offset bound. Reads already hide them.
-    async fn expire(&self, replica: &Replica) -> Result<(), EventualError> {
-        if !self.peers.clock_is_sound() && !is_planted(Bug::TrustAnyClock) {
-            return Ok(());
-        }
-        let Some(placement) = self.placements.place(replica.range) else {
-            return Ok(());
-        };
-        let mut clock = self.peers.expiry_clock();
-        clock.now = clock.now.saturating_sub(CLOCK_OFFSET_MAX);
-        for _ in 0..EXPIRE_STEPS_MAX {
-            let whole_counters = placement.expires_whole_counters;
-            if !replica.expire_batch(clock.wall(), whole_counters)?
-                && !replica.sweep_expired(clock, whole_counters)?
-            {
-                break;
-            }
-            tokio::task::yield_now().await;
-        }
-        Ok(())
     }
 }
 
