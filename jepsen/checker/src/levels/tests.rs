@@ -330,8 +330,9 @@ fn a_retry_restores_no_deleted_value() {
         [
             check(isolated, &[]),
             check(isolated, &[1]),
+            check(Health::NodeDown, &[1]),
             check(Health::Faulty, &[1])
         ],
-        ["", "safe-retry", "safe-retry"]
+        ["", "safe-retry", "safe-retry", ""]
     );
 }

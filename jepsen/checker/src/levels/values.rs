@@ -63,6 +63,12 @@ impl Version<'_> {
         }
     }
 
+    /// Whether this write replaces all copies of `old` once the cluster has converged. Under arbitrary faults, a
+    /// history does not show whether a copy was kept because deleting it could have lost a write.
+    fn must_replace_retry(&self, old: &Self) -> bool {
+        old.call.period.health != Health::Faulty && self.must_replace_a_copy(old).is_some()
+    }
+
     pub(super) fn may_replace(&self, old: &Self) -> bool {
         let is_in_scope = match &self.write.replaces {
             Replaces::All => true,
@@ -195,7 +201,7 @@ impl<'a> Response<'a, '_> {
             let Some(replaced) = new.must_replace(old) else {
                 let is_restored = self.call.period.health == Health::Converged
                     && new.call.precedes(self.call)
-                    && new.must_replace_a_copy(old).is_some();
+                    && new.must_replace_retry(old);
                 let (summary, calls) =
                     ("a retry restored a value", [old.call, new.call, self.call]);
                 return is_restored.then(|| Violation::new(Guarantee::SafeRetry, summary, &calls));
