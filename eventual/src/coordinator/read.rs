@@ -71,6 +71,8 @@ pub struct ReadRequest {
 pub struct ReadResult {
     /// The join of all responses.
     pub state: KeyState,
+    /// Whether `state` is known to have the same values as this node's committed state.
+    pub matches_log: bool,
     /// The nodes that responded.
     pub tally: Acks,
     /// No primary responded, so the state may be incomplete.
@@ -183,7 +185,7 @@ impl EventualNode {
             .inner
             .replica(range)?
             .fetch_with_missing(key, wanted)?
-            .1)
+            .missing)
     }
 }
 
@@ -199,20 +201,20 @@ impl Inner {
             return Ok(None);
         }
         let replica = self.replica(request.range)?;
-        let (state, missing) = match replica.fetch_with_missing(&request.key, &request.wanted.dots)
-        {
+        let read = match replica.fetch_with_missing(&request.key, &request.wanted.dots) {
             Err(EventualError::Filling(_)) => return Ok(None),
             fetched => fetched?,
         };
-        Ok(missing.is_empty().then(|| ReadResult {
-            state,
+        Ok(read.missing.is_empty().then(|| ReadResult {
+            state: read.state,
+            matches_log: !read.has_row,
             tally: Acks {
                 primaries: vec![self.node],
                 stand_ins: Vec::new(),
             },
             partial: false,
             fallback: None,
-            missing,
+            missing: read.missing,
             visible_after: self.visible_after(request.range, holders, 1),
         }))
     }
@@ -260,13 +262,17 @@ impl Inner {
         let timeout = Duration::from_millis(fetch.catch_up_ms.into());
         let is_caught_up = primary && self.catch_up_with_log(range, Some(key), timeout).await;
         let wanted = dots_from_wire(&fetch.wanted)?;
-        let (state, missing) = if primary {
-            let (state, missing) = replica.fetch_with_missing(key, &wanted)?;
-            (Some(state), missing)
+        let (state, missing, tentative) = if primary {
+            let read = replica.fetch_with_missing(key, &wanted)?;
+            (
+                Some(read.state),
+                read.missing,
+                read.has_row && replica.has_log(),
+            )
         } else {
             let state = self.read_hints(replica, key)?;
             let missing = missing_from_hints(state.as_ref(), &wanted);
-            (state, missing)
+            (state, missing, false)
         };
         let is_retry = fetch.first_tried != 0;
         let earlier = fetch.write.and_then(|write| {
@@ -285,7 +291,7 @@ impl Inner {
             attempts: attempts.unwrap_or_default(),
             primary,
             state: state.map(|state| state.encode()).unwrap_or_default(),
-            tentative: primary && replica.has_row(key)?,
+            tentative,
             missing: Some(dots_to_wire(&missing)),
             is_caught_up,
             earlier_attempt: earlier.map(Box::new),
@@ -326,6 +332,10 @@ pub(super) struct ReadOperation {
     wanted: Dots,
     is_primary: bool,
     replica: Arc<Replica>,
+    /// The last log entry that the local response reflects.
+    applied_index: u64,
+    /// Whether the local response is the committed state.
+    is_local_committed: bool,
     /// The latest response of each node.
     responses: Vec<ReplicaResponse>,
     pending: FuturesUnordered<PendingFetch>,
@@ -369,6 +379,8 @@ impl ReadOperation {
             wanted: request.wanted.dots.clone(),
             is_primary: holders.is_primary(me),
             replica: inner.replica(request.range)?,
+            applied_index: 0,
+            is_local_committed: false,
             responses: Vec::new(),
             pending: FuturesUnordered::new(),
             in_flight: Vec::new(),
@@ -415,7 +427,9 @@ impl ReadOperation {
                 let (inner, key) = (self.inner.clone(), self.key.clone());
                 let catch_up = inner.catch_up_with_log(self.range, Some(&key), timeout);
                 let (is_caught_up, ()) = futures::join!(catch_up, self.gather(copies, deadline));
-                self.read_local(false)?;
+                if inner.committed_state.applied_and_durable(self.range).0 != self.applied_index {
+                    self.read_local(false)?;
+                }
                 !is_caught_up
             }
             timeout => {
@@ -436,13 +450,17 @@ impl ReadOperation {
         let node = self.inner.node;
         if self.is_primary {
             match self.replica.fetch_with_missing(&self.key, &self.wanted) {
-                Ok((state, missing)) => self.record_response(ReplicaResponse {
-                    node,
-                    is_primary: true,
-                    is_caught_up: false,
-                    state: Some(state),
-                    missing,
-                }),
+                Ok(read) => {
+                    self.applied_index = read.applied_index;
+                    self.is_local_committed = !read.has_row;
+                    self.record_response(ReplicaResponse {
+                        node,
+                        is_primary: true,
+                        is_caught_up: false,
+                        state: Some(read.state),
+                        missing: read.missing,
+                    });
+                }
                 Err(EventualError::Filling(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -638,11 +656,13 @@ impl ReadOperation {
         let lagging: Vec<NodeId> = lagging
             .map(|replica_response| replica_response.node)
             .collect();
+        let matches_log = self.is_local_committed && !lagging.contains(&self.inner.node);
         if !lagging.is_empty() {
             self.repair(lagging, &state);
         }
         Ok(ReadResult {
             state,
+            matches_log,
             tally,
             partial,
             missing: Dots::new(),

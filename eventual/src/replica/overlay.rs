@@ -345,14 +345,6 @@ impl Replica {
         )
     }
 
-    /// The view of a key: its row joined with its committed state.
-    pub(super) fn view(&self, state: &State, key: &[u8]) -> Result<KeyState, EventualError> {
-        // Read the row first: if it is trimmed meanwhile, the committed state covers it.
-        let row = self.row(key)?;
-        let committed = self.committed(key)?.0;
-        Ok(self.view_of(state, &row, committed))
-    }
-
     /// Whether the range has a Raft log, that is, whether it is `mixed`.
     pub(crate) fn has_log(&self) -> bool {
         self.committed_state.is_some()

@@ -21,13 +21,24 @@ pub(super) const PAGE_BYTES_MAX: usize = 1 << 20;
 /// Most keys in one expiry step.
 const EXPIRED_KEYS_MAX: usize = 256;
 
+/// The result of reading one key on a primary.
+pub(crate) struct KeyRead {
+    pub(crate) state: KeyState,
+    /// The wanted dots that the replica does not know.
+    pub(crate) missing: Dots,
+    /// Whether the key has a row in the eventual store. If not, `state` is its committed state.
+    pub(crate) has_row: bool,
+    /// The last log entry that `state` reflects; 0 without a log.
+    pub(crate) applied_index: u64,
+}
+
 impl Replica {
     /// A key's state on this primary.
     ///
     /// # Errors
     /// [`EventualError::Filling`] if the replica may lack acknowledged writes.
     pub(crate) fn fetch(&self, key: &[u8]) -> Result<KeyState, EventualError> {
-        Ok(self.fetch_with_missing(key, &Dots::new())?.0)
+        Ok(self.fetch_with_missing(key, &Dots::new())?.state)
     }
 
     /// A key's state on this primary, and the dots in `wanted`, of any key of the range, that it does not
@@ -39,14 +50,26 @@ impl Replica {
         &self,
         key: &[u8],
         wanted: &Dots,
-    ) -> Result<(KeyState, Dots), EventualError> {
+    ) -> Result<KeyRead, EventualError> {
         let state = self.state.lock();
         if !state.filled {
             return Err(EventualError::Filling(self.range));
         }
-        let known = self.view(&state, key)?;
-        let missing = wanted.without(known.context()).without(state.clock.dots());
-        Ok((known, missing))
+        self.read_key(&state, key, wanted)
+    }
+
+    /// Joins a key's row with its committed state.
+    fn read_key(&self, state: &State, key: &[u8], wanted: &Dots) -> Result<KeyRead, EventualError> {
+        // Read the row first: if it is trimmed meanwhile, the committed state covers it.
+        let row = self.row(key)?;
+        let (committed, applied_index) = self.committed(key)?;
+        let view = self.view_of(state, &row, committed);
+        Ok(KeyRead {
+            missing: wanted.without(view.context()).without(state.clock.dots()),
+            state: view,
+            has_row: row.is_stored,
+            applied_index,
+        })
     }
 
     /// Checks that the replica is filled.
@@ -84,7 +107,7 @@ impl Replica {
     /// A key's state for repair, whether or not the replica is filled.
     pub(crate) fn key_state(&self, key: &[u8]) -> Result<KeyState, EventualError> {
         let state = self.state.lock();
-        self.view(&state, key)
+        Ok(self.read_key(&state, key, &Dots::new())?.state)
     }
 
     /// The join of this stand-in's visible hints for a key; `None` if it has none.

@@ -562,7 +562,8 @@ impl EventualPath {
         receipt.fallback = fallback_name(done.fallback);
         receipt.session_missing = describe_missing(&done.missing);
         receipt.visible_after_us = done.visible_after.map(as_micros);
-        receipt.tentative = self.causality.is_tentative(key_ref, &done.state)?;
+        receipt.tentative =
+            !done.matches_log && self.causality.is_tentative(key_ref, &done.state)?;
         let mut response = view.into_get_response(receipt)?;
         if response
             .receipt
