@@ -525,6 +525,11 @@ impl Inner {
         holders.nearest_first(targets, |node| self.peers.distance(node))
     }
 
+    /// Whether `node` is this node or a reachable peer.
+    pub(crate) fn can_reach(&self, node: NodeId) -> bool {
+        node == self.node || self.peers.reachable(node)
+    }
+
     /// The reachability of another node.
     pub(crate) fn reachability(&self, node: NodeId) -> Reachability {
         match (self.peers.reachable(node), self.peers.steady(node)) {

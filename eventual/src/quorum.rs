@@ -33,6 +33,11 @@ pub struct TooManyCopies {
 }
 
 impl Holders {
+    /// The primaries, then the stand-ins.
+    pub(crate) fn members(&self) -> impl Iterator<Item = &NodeId> {
+        self.primaries.iter().chain(&self.stand_ins)
+    }
+
     /// How many nodes a level requires.
     ///
     /// # Errors

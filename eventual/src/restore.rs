@@ -58,7 +58,7 @@ impl EventualNode {
                 .await?)
         };
         let mut nodes = placement.holders.primaries.clone();
-        nodes.retain(|node| *node == inner.node || inner.peers.reachable(*node));
+        nodes.retain(|node| inner.can_reach(*node));
         let required = placement
             .holders
             .required_copies(Copies::Quorum)?

@@ -226,7 +226,7 @@ impl Inner {
         }
         let holders = &placement.holders;
         let mut all = Vec::new();
-        for node in holders.primaries.iter().chain(&holders.stand_ins).copied() {
+        for node in holders.members().copied() {
             let mut report = if node == self.node {
                 self.incarnation_report(replica, holders.is_primary(node), request)?
             } else {

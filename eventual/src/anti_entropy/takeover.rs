@@ -40,9 +40,7 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
 
 impl Inner {
     fn are_reachable(&self, nodes: &[NodeId]) -> bool {
-        nodes
-            .iter()
-            .all(|node| *node == self.node || self.peers.reachable(*node))
+        nodes.iter().all(|node| self.can_reach(*node))
     }
 
     fn can_take_over(&self, replica: &Replica, placement: &RangePlacement) -> bool {

@@ -157,7 +157,7 @@ impl UnconfirmedRetry {
         };
         let (holders, remaining) = (&placement.holders, &mut self.remaining);
         remaining.retain(|node| holders.is_member(*node));
-        let is_reachable = |node: &NodeId| *node == inner.node || inner.peers.reachable(*node);
+        let is_reachable = |node: &NodeId| inner.can_reach(*node);
         if self.rounds_left > 0 || remaining.iter().any(is_reachable) {
             let mut others = [&holders.primaries[..], &[inner.node]].concat();
             others.retain(|node| !remaining.contains(node));

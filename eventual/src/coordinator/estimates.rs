@@ -69,7 +69,7 @@ impl Inner {
         holders: &Holders,
         reads: usize,
     ) -> Option<Duration> {
-        let is_reachable = |node: &_| *node == self.node || self.peers.reachable(*node);
+        let is_reachable = |node: &_| self.can_reach(*node);
         if !holders.primaries.iter().all(is_reachable) {
             return None;
         }

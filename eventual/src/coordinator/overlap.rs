@@ -119,7 +119,7 @@ impl Inner {
         let Some(placement) = self.placements.place(range) else {
             return false;
         };
-        let is_reachable = |node: &NodeId| *node == self.node || self.peers.reachable(*node);
+        let is_reachable = |node: &NodeId| self.can_reach(*node);
         self.has_majority(&placement)
             && match self.committed_state.leader(range) {
                 Some(leader) => is_reachable(&leader),

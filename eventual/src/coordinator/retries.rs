@@ -139,7 +139,7 @@ impl Inner {
             first_tried: first_tried.0,
             ..Fetch::default()
         };
-        let members = holders.primaries.iter().chain(&holders.stand_ins).copied();
+        let members = holders.members().copied();
         let mut remaining: Vec<NodeId> = members.filter(|node| *node != self.node).collect();
         // A local level stays in its region.
         let may_ask = |node: &NodeId| {
@@ -209,7 +209,7 @@ impl Inner {
             };
             Some((node, fetched))
         };
-        let is_reachable = |node: &NodeId| *node == self.node || self.peers.reachable(*node);
+        let is_reachable = |node: &NodeId| self.can_reach(*node);
         nodes
             .into_iter()
             .filter(is_reachable)
@@ -281,9 +281,8 @@ impl Inner {
         // Each range has all nodes as its primaries or stand-ins.
         let mut replicas = self.replicas_including_ended().into_iter();
         let placement = replicas.find_map(|replica| self.placements.place(replica.range));
-        let holders = placement.iter().map(|it| &it.holders);
-        let mut nodes = holders.flat_map(|it| it.primaries.iter().chain(&it.stand_ins));
-        let is_reachable = |node: &NodeId| *node == self.node || self.peers.reachable(*node);
+        let mut nodes = placement.iter().flat_map(|it| it.holders.members());
+        let is_reachable = |node: &NodeId| self.can_reach(*node);
         self.attempt_log.expire(nodes.all(is_reachable));
         if !self.peers.has_disk_space(false) {
             self.attempt_log.shrink_to(0);

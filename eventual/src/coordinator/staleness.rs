@@ -58,7 +58,7 @@ impl Inner {
         let holders = all.map(|(node, is_primary)| ReplicaMeasurements {
             node,
             is_primary,
-            reachable: node == self.node || self.peers.reachable(node),
+            reachable: self.can_reach(node),
             reads: self.latencies.recent(node),
             copies: self.replication_stats.latencies(node),
             unacknowledged: self.replication_stats.unacknowledged(node),

@@ -56,11 +56,10 @@ impl Inner {
 
     async fn prepare_merge(&self, range: RangeId) -> Result<(), EventualError> {
         let (mut placement, replica) = (self.placement(range)?, self.replica(range)?);
-        let is_reachable = |node: &NodeId| *node == self.node || self.peers.reachable(*node);
+        let is_reachable = |node: &NodeId| self.can_reach(*node);
         let holders = &placement.holders;
-        let mut nodes = holders.primaries.iter().chain(&holders.stand_ins);
         // A shared counter leaves gaps, so do not start unless the preparation can finish.
-        if !replica.is_filled() || !nodes.all(is_reachable) {
+        if !replica.is_filled() || !holders.members().all(is_reachable) {
             return Ok(());
         }
         if let Some(merge) = &placement.merge

@@ -92,7 +92,7 @@ impl Inner {
 
     /// Whether a majority of the range's primaries is reachable.
     pub(crate) fn has_majority(&self, placement: &RangePlacement) -> bool {
-        let is_reachable = |node: &&NodeId| **node == self.node || self.peers.reachable(**node);
+        let is_reachable = |node: &&NodeId| self.can_reach(**node);
         let primaries = &placement.holders.primaries;
         primaries.iter().filter(is_reachable).count() * 2 > primaries.len()
     }

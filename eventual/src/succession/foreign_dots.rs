@@ -29,7 +29,7 @@ const ARRIVAL_WAIT: Duration = Duration::from_millis(200);
 impl Inner {
     /// Closes the foreign dots of the ranges for which this node is responsible, once for each range.
     pub(crate) async fn close_foreign_dots(&self) {
-        let is_reachable = |node: &NodeId| *node == self.node || self.peers.reachable(*node);
+        let is_reachable = |node: &NodeId| self.can_reach(*node);
         for replica in self.active_replicas() {
             let range = replica.range;
             let placement = self.placements.place(range);
@@ -42,7 +42,7 @@ impl Inner {
                 && !self.copying.without_gaps.lock().contains(&range)
                 && self.is_responsible(&replica, &placement)
                 && replica.is_filled()
-                && (holders.primaries.iter().chain(&holders.stand_ins)).all(is_reachable);
+                && holders.members().all(is_reachable);
             if is_due && let Err(error) = self.close_issued_dots(&replica, &placement).await {
                 tracing::debug!(%range, %error, "failed to close the dots of other ranges");
             }

@@ -33,13 +33,8 @@ impl EventualNode {
             return Ok(());
         }
         let placement = inner.placement(range)?;
-        let mut members = placement
-            .holders
-            .primaries
-            .iter()
-            .chain(&placement.holders.stand_ins);
-        let is_unreachable =
-            |node: &&NodeId| **node != inner.node && !inner.peers.reachable(**node);
+        let mut members = placement.holders.members();
+        let is_unreachable = |node: &&NodeId| !inner.can_reach(**node);
         if let Some(node) = members.find(is_unreachable) {
             return Err(EventualError::Peer(format!("{node} is unreachable")));
         }
