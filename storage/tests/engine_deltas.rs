@@ -443,3 +443,34 @@ async fn several_memtables_cost_no_more_to_flush_than_one() {
     };
     assert_eq!(written_bytes(4).await, written_bytes(1).await);
 }
+
+/// Without a runtime, the simulated disk runs the flush on a thread.
+#[test]
+fn a_range_reports_the_flush_of_another_range_in_its_file() {
+    let (disk, timeout) = (SimDisk::new(), Duration::from_secs(30));
+    let options = EngineOptions {
+        files: 1,
+        ..EngineOptions::default()
+    };
+    let engine = Engine::open(Arc::new(disk.clone()), Path::new("/e"), options).unwrap();
+    let table = engine.open_range(RANGE, interval()).unwrap();
+    let other = engine
+        .open_range(RANGE + 1, (interval().1, "".into()))
+        .unwrap();
+    write(&table, &mut Model::default(), &mut SeededRng::new(1), 100);
+    let (bytes, syncs) = (table.memory_bytes(), disk.pause_at_syncs());
+    table.freeze(vec![]);
+    loop {
+        let _paused = syncs.recv_timeout(timeout).unwrap();
+        if other.file_flushing_bytes() == bytes {
+            break;
+        }
+    }
+    drop(syncs);
+    let deadline = std::time::Instant::now() + timeout;
+    while other.file_flushing_bytes() > 0 {
+        assert!(std::time::Instant::now() < deadline);
+        std::thread::yield_now();
+    }
+    assert!(table.durable().is_some());
+}

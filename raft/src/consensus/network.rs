@@ -86,6 +86,8 @@ pub(crate) struct FollowerReport {
     pub(crate) percent: u32,
     /// The unflushed data of this range, in bytes.
     pub(crate) range_bytes: u64,
+    /// The size of the flush that occupies this range's engine file, in bytes.
+    pub(crate) flushing_bytes: u64,
     /// The committed entries of this range that await apply.
     pub(crate) unapplied_entries: u64,
 }
@@ -101,6 +103,7 @@ impl ReplicationState {
         let report = FollowerReport {
             percent: response.memory_percent,
             range_bytes: response.unflushed_bytes,
+            flushing_bytes: response.flushing_bytes,
             unapplied_entries: response.unapplied_entries,
         };
         let mut reports = self.reports.lock();

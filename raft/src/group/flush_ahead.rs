@@ -1,8 +1,9 @@
 //! Flushes a range's data ahead of a split or merge.
 //!
 //! Each replica flushes the rest when it applies the range's end. The keys are unavailable until a majority
-//! has done so, so the leader proposes the end only when a majority has little left. Most of a small flush's time
-//! goes to random reads, so each replica also performs those as the writes arrive.
+//! has done so, so the leader proposes the end only when a majority has little left, and no large flush of
+//! another range occupies its engine file. Most of a small flush's time goes to random reads, so each replica
+//! also performs those as the writes arrive.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use quorate_storage::engine::EngineError;
 use quorate_types::NodeId;
 use tokio::time::{Instant, timeout};
 
+use crate::consensus::network::FollowerReport;
 use crate::group::Group;
 use crate::group::membership::CAUGHT_UP_LAG_ENTRIES_MAX;
 
@@ -25,6 +27,39 @@ const PREFETCH_ROUNDS: usize = 16;
 /// If more than this is still unflushed then, the range throttles its writers, for at most the time below.
 const DRAIN_BYTES: usize = 1 << 20;
 const DRAIN_MAX: Duration = Duration::from_secs(60);
+/// Longest wait of a drained range for the flushes of other ranges in its file, which may never pause.
+const BUSY_FILE_WAIT_MAX: Duration = Duration::from_secs(15);
+
+/// Decides when a range can end without making its keys unavailable for long.
+#[derive(Default)]
+struct EndCondition {
+    /// When the leader and a majority first had little of their own left.
+    drained_at: Option<Instant>,
+}
+
+impl EndCondition {
+    /// Whether the leader and `required` of the `followers` are ready.
+    fn is_met(
+        &mut self,
+        leader: FollowerReport,
+        followers: &[FollowerReport],
+        required: usize,
+    ) -> bool {
+        let has_majority = |flushing_bytes_max| {
+            let is_ready = |report: &FollowerReport| {
+                report.range_bytes <= DRAIN_BYTES as u64
+                    && report.unapplied_entries <= CAUGHT_UP_LAG_ENTRIES_MAX
+                    && report.flushing_bytes <= flushing_bytes_max
+            };
+            is_ready(&leader) && followers.iter().filter(|it| is_ready(it)).count() >= required
+        };
+        if !has_majority(u64::MAX) {
+            return false;
+        }
+        let drained_at = self.drained_at.get_or_insert_with(Instant::now);
+        has_majority(DRAIN_BYTES as u64) || drained_at.elapsed() >= BUSY_FILE_WAIT_MAX
+    }
+}
 
 impl Group {
     /// Makes this replica flush until little data is left, and prefetch for the final flush.
@@ -62,16 +97,17 @@ impl Group {
         followers: &[NodeId],
         is_alive: impl Fn(NodeId) -> bool,
     ) {
-        let is_drained = || {
+        let mut condition = EndCondition::default();
+        let mut is_drained = || {
             // The last report of a follower that is down says nothing about the majority.
             let live = followers.iter().filter(|node| is_alive(**node));
-            let reports = live.map(|node| self.replication.report_of(*node));
-            let drained = reports.filter(|it| {
-                it.range_bytes <= DRAIN_BYTES as u64
-                    && it.unapplied_entries <= CAUGHT_UP_LAG_ENTRIES_MAX
-            });
-            self.table().memory_bytes() <= DRAIN_BYTES
-                && drained.count() >= followers.len().div_ceil(2)
+            let reports: Vec<_> = live.map(|node| self.replication.report_of(*node)).collect();
+            let own = FollowerReport {
+                range_bytes: self.table().memory_bytes() as u64,
+                flushing_bytes: self.table().file_flushing_bytes() as u64,
+                ..FollowerReport::default()
+            };
+            condition.is_met(own, &reports, followers.len().div_ceil(2))
         };
         self.flush_until(FLUSH_AHEAD_MAX, || self.is_flushed_enough() && is_drained())
             .await;
@@ -112,11 +148,38 @@ impl Group {
     }
 
     /// Keeps flushing until `is_done`, the time limit or the loss of leadership.
-    async fn flush_until(self: &Arc<Self>, limit: Duration, is_done: impl Fn() -> bool) {
+    async fn flush_until(self: &Arc<Self>, limit: Duration, mut is_done: impl FnMut() -> bool) {
         let until = Instant::now() + limit;
         while self.is_leader() && !is_done() && Instant::now() < until {
             self.flush_ahead();
             tokio::time::sleep(FLUSH_AHEAD_PAUSE).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_range_waits_a_limited_time_for_the_flushes_of_other_ranges() {
+        let idle = FollowerReport::default();
+        let busy = FollowerReport {
+            flushing_bytes: 24 << 20,
+            ..idle
+        };
+        let behind = FollowerReport {
+            range_bytes: 24 << 20,
+            ..idle
+        };
+        let mut condition = EndCondition::default();
+        assert!(!condition.is_met(behind, &[idle, idle], 1));
+        for has_waited in [false, true] {
+            tokio::time::sleep(BUSY_FILE_WAIT_MAX).await;
+            assert_eq!(condition.is_met(busy, &[idle, idle], 1), has_waited);
+            assert_eq!(condition.is_met(idle, &[busy, behind], 1), has_waited);
+            assert!(condition.is_met(idle, &[busy, idle], 1));
+            assert!(!condition.is_met(idle, &[behind, behind], 1));
         }
     }
 }

@@ -64,6 +64,7 @@ pub(super) async fn serve_append(append: QueuedAppend) -> (u64, u64, Body) {
                 is_followed: append.group.has_subscribers(),
                 memory_percent: append.group.backlog.memory_percent(),
                 unflushed_bytes: append.group.table().memory_bytes() as u64,
+                flushing_bytes: append.group.table().file_flushing_bytes() as u64,
                 unapplied_entries: committed.saturating_sub(append.group.applied().index),
                 ..append_result_to_wire(&response)
             }),

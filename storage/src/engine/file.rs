@@ -40,6 +40,8 @@ pub(super) struct EngineFile {
     open: DiskMutex<Option<OpenDatabase>>,
     /// The number of threads that wait for the writer lock.
     waiting_writers: AtomicUsize,
+    /// The size of the memtables whose flush holds the writer lock.
+    pub(super) flushing_bytes: AtomicUsize,
     /// Locked before the state of any range, never after it.
     open_ranges: Mutex<OpenRanges>,
     /// Ranges with frozen data to flush.
@@ -91,6 +93,7 @@ impl EngineFile {
                 _dir: dir,
             })),
             waiting_writers: AtomicUsize::new(0),
+            flushing_bytes: AtomicUsize::new(0),
             open_ranges: Mutex::new(OpenRanges {
                 view,
                 old_views: Vec::new(),

@@ -113,6 +113,13 @@ impl Flusher {
 }
 
 impl RangeTable {
+    /// The size in memory of the flush that is being written to this range's file, or 0. It may belong to other
+    /// ranges, and [`RangeTable::end`] has to wait for it.
+    pub fn file_flushing_bytes(&self) -> usize {
+        let file = self.engine.file_for(self.range.id);
+        file.flushing_bytes.load(Ordering::Relaxed)
+    }
+
     /// Flushes this range's frozen data on a thread of its own, and waits for it. The file's worker can be
     /// busy with other ranges and compaction for a minute, mostly without the writer lock.
     ///
@@ -168,8 +175,13 @@ fn write_frozen(
     let jobs = deferred.into_iter().filter_map(|job| job());
     let jobs: Vec<_> = jobs.filter(|job| file.is_open(&job.range)).collect();
     if !jobs.is_empty() {
+        let tables = jobs.iter().flat_map(|job| &job.tables);
+        let bytes = tables.map(|table| table.bytes()).sum();
+        // An error fails the engine, so it need not reset this.
+        file.flushing_bytes.store(bytes, Ordering::Relaxed);
         let (transaction, flush) = Flush::write(&writer, &jobs, urgency, common)?;
         flush.finish(writer.commit(transaction, &jobs)?);
+        file.flushing_bytes.store(0, Ordering::Relaxed);
     }
     Ok(())
 }
