@@ -262,17 +262,13 @@ impl Inner {
         let timeout = Duration::from_millis(fetch.catch_up_ms.into());
         let is_caught_up = primary && self.catch_up_with_log(range, Some(key), timeout).await;
         let wanted = dots_from_wire(&fetch.wanted)?;
-        let (state, missing, tentative) = if primary {
+        let (state, missing) = if primary {
             let read = replica.fetch_with_missing(key, &wanted)?;
-            (
-                Some(read.state),
-                read.missing,
-                read.has_row && replica.has_log(),
-            )
+            (Some(read.state), read.missing)
         } else {
             let state = self.read_hints(replica, key)?;
             let missing = missing_from_hints(state.as_ref(), &wanted);
-            (state, missing, false)
+            (state, missing)
         };
         let is_retry = fetch.first_tried != 0;
         let earlier = fetch.write.and_then(|write| {
@@ -291,7 +287,6 @@ impl Inner {
             attempts: attempts.unwrap_or_default(),
             primary,
             state: state.map(|state| state.encode()).unwrap_or_default(),
-            tentative,
             missing: Some(dots_to_wire(&missing)),
             is_caught_up,
             earlier_attempt: earlier.map(Box::new),

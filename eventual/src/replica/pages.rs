@@ -13,6 +13,7 @@ use quorate_types::causal::{Dots, KeyState};
 
 use super::Replica;
 use crate::error::EventualError;
+use crate::replica::queries::KeyRead;
 use crate::replica::rows::RowKeys;
 
 /// A page of keys with their states in the view.
@@ -71,9 +72,9 @@ impl Replica {
                 page.resume = Some(key.clone());
                 break;
             }
-            let state = self.fetch(key)?;
+            let KeyRead { state, has_row, .. } = self.fetch_with_missing(key, &Dots::new())?;
             bytes += state.live().map(|(_, it)| it.payload.len()).sum::<usize>();
-            page.tentative |= self.has_log() && self.row(key)?.is_stored;
+            page.tentative |= self.has_log() && has_row;
             page.states.push((key.clone(), state));
         }
         Ok(page)

@@ -456,10 +456,7 @@ impl Names {
             Answers::StoresTaken(taken) => {
                 Description::new(format!("stored {}", holder(taken.primary)))
             }
-            Answers::Fetched(fetched) => {
-                let suffix = if fetched.tentative { ", tentative" } else { "" };
-                Description::new(format!("{}{suffix}", self.state(&fetched.state)))
-            }
+            Answers::Fetched(fetched) => Description::new(self.state(&fetched.state)),
             Answers::Joined(response) => with_states("joined", self.key_states(&response.states)),
             Answers::Collected(collected) => {
                 with_states("overlay rows", self.key_states(&collected.states))
