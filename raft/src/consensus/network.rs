@@ -65,7 +65,7 @@ pub(crate) struct ReplicationState {
     match_index: Mutex<BTreeMap<NodeId, LogId>>,
     pub(super) election: Mutex<Election>,
     pub(crate) tiebreak: PreVoteTiebreak,
-    reports: Mutex<BTreeMap<NodeId, FollowerReport>>,
+    reports: Mutex<BTreeMap<NodeId, ReplicaBacklog>>,
     /// The highest usage among the least loaded followers that form a majority with the leader.
     majority_memory: AtomicU32,
     sent_commit_index: AtomicU64,
@@ -79,9 +79,9 @@ pub(crate) struct ReplicationState {
     pub(crate) unreachable_leader: AtomicU64,
 }
 
-/// A follower's last report of the work that it has queued.
+/// The work that a replica has queued. Followers report it in their responses.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct FollowerReport {
+pub(crate) struct ReplicaBacklog {
     /// The unflushed data of all ranges on its node, in percent of the limit.
     pub(crate) percent: u32,
     /// The unflushed data of this range, in bytes.
@@ -100,7 +100,7 @@ impl ReplicationState {
 
     /// Records the report in a follower's response.
     fn record_report(&self, node: NodeId, response: &wire::AppendResponse) {
-        let report = FollowerReport {
+        let report = ReplicaBacklog {
             percent: response.memory_percent,
             range_bytes: response.unflushed_bytes,
             flushing_bytes: response.flushing_bytes,
@@ -121,7 +121,7 @@ impl ReplicationState {
         self.update_majority_memory(&reports);
     }
 
-    fn update_majority_memory(&self, reports: &BTreeMap<NodeId, FollowerReport>) {
+    fn update_majority_memory(&self, reports: &BTreeMap<NodeId, ReplicaBacklog>) {
         let mut all: Vec<u32> = reports.values().map(|it| it.percent).collect();
         all.sort_unstable();
         // A majority needs one of two followers, or two of four.
@@ -137,7 +137,7 @@ impl ReplicationState {
     }
 
     /// A follower's last report, or zeros if it has sent none.
-    pub(crate) fn report_of(&self, node: NodeId) -> FollowerReport {
+    pub(crate) fn report_of(&self, node: NodeId) -> ReplicaBacklog {
         self.reports.lock().get(&node).copied().unwrap_or_default()
     }
 

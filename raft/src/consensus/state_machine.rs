@@ -15,7 +15,7 @@ use quorate_proto::internal::{Command, command};
 use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::{EngineError, Position, RangeTable, Successor};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{LeaseId, Revision};
+use quorate_types::{LeaseId, RangeId, Revision};
 use tokio::sync::watch;
 
 use crate::consensus::key_counts::SharedKeyCounts;
@@ -331,13 +331,15 @@ impl RangeMachine {
     ) -> Result<(), io::Error> {
         loop {
             let has_proposer = entries.iter().any(|(_, responder)| responder.is_some());
-            self.apply_batch(entries)?;
-            let percent_max = if has_proposer {
+            // The node routes all requests by its own copy of the catalog.
+            let percent_max = if has_proposer || self.shared.table.id() == RangeId::META.0 {
                 100
             } else {
                 FOLLOWER_MEMORY_PERCENT_MAX
             };
+            // Wait first: otherwise every range could exceed the limit by one batch.
             self.flush_if_full(percent_max).await?;
+            self.apply_batch(entries)?;
             if entries.is_empty() {
                 return Ok(());
             }

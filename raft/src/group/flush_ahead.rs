@@ -14,7 +14,8 @@ use quorate_storage::engine::EngineError;
 use quorate_types::NodeId;
 use tokio::time::{Instant, timeout};
 
-use crate::consensus::network::FollowerReport;
+use crate::consensus::network::ReplicaBacklog;
+use crate::consensus::state_machine::FOLLOWER_MEMORY_PERCENT_MAX;
 use crate::group::Group;
 use crate::group::membership::CAUGHT_UP_LAG_ENTRIES_MAX;
 
@@ -41,12 +42,12 @@ impl EndCondition {
     /// Whether the leader and `required` of the `followers` are ready.
     fn is_met(
         &mut self,
-        leader: FollowerReport,
-        followers: &[FollowerReport],
+        leader: ReplicaBacklog,
+        followers: &[ReplicaBacklog],
         required: usize,
     ) -> bool {
         let has_majority = |flushing_bytes_max| {
-            let is_ready = |report: &FollowerReport| {
+            let is_ready = |report: &ReplicaBacklog| {
                 report.range_bytes <= DRAIN_BYTES as u64
                     && report.unapplied_entries <= CAUGHT_UP_LAG_ENTRIES_MAX
                     && report.flushing_bytes <= flushing_bytes_max
@@ -102,10 +103,10 @@ impl Group {
             // The last report of a follower that is down says nothing about the majority.
             let live = followers.iter().filter(|node| is_alive(**node));
             let reports: Vec<_> = live.map(|node| self.replication.report_of(*node)).collect();
-            let own = FollowerReport {
+            let own = ReplicaBacklog {
                 range_bytes: self.table().memory_bytes() as u64,
                 flushing_bytes: self.table().file_flushing_bytes() as u64,
-                ..FollowerReport::default()
+                ..ReplicaBacklog::default()
             };
             condition.is_met(own, &reports, followers.len().div_ceil(2))
         };
@@ -120,7 +121,10 @@ impl Group {
     }
 
     fn is_flushed_enough(&self) -> bool {
-        self.has_ended() || self.table().memory_bytes() < FLUSH_AHEAD_BYTES
+        let table = self.table();
+        // A replica that waits for memory would not apply the range's end.
+        let may_apply = || self.is_leader() || !table.must_wait(FOLLOWER_MEMORY_PERCENT_MAX);
+        self.has_ended() || table.memory_bytes() < FLUSH_AHEAD_BYTES && may_apply()
     }
 
     /// Flushes in the background, unless little data is unflushed or such a flush is running.
@@ -163,12 +167,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_range_waits_a_limited_time_for_the_flushes_of_other_ranges() {
-        let idle = FollowerReport::default();
-        let busy = FollowerReport {
+        let idle = ReplicaBacklog::default();
+        let busy = ReplicaBacklog {
             flushing_bytes: 24 << 20,
             ..idle
         };
-        let behind = FollowerReport {
+        let behind = ReplicaBacklog {
             range_bytes: 24 << 20,
             ..idle
         };

@@ -1,8 +1,10 @@
 //! Followers whose apply task waits for a flush must keep acknowledging entries, and should not become leaders.
+//! They must also leave memory for the ranges that their node leads.
 
 use std::time::Duration;
 
 use quorate_raft::testing::pause_apply;
+use quorate_types::{KeyspaceOptions, Partitioning};
 
 use crate::simulation::clients::{deadline_in, put};
 use crate::simulation::world::{Settings, SharedWorld, run_all};
@@ -68,4 +70,43 @@ async fn transfer_while_a_follower_waits(world: SharedWorld) {
 fn leadership_avoids_a_follower_that_lags_in_apply() {
     let name = "leadership_avoids_a_follower_that_lags_in_apply";
     run_all(name, 1, &settings(), transfer_while_a_follower_waits);
+}
+
+async fn follow_many_ranges_with_slow_flushes(world: SharedWorld) {
+    let options = KeyspaceOptions {
+        partitioning: Partitioning::Hash(16),
+        ..KeyspaceOptions::default()
+    };
+    world.create_keyspace("many", &options).await;
+    tokio::time::sleep(PAUSE).await;
+    world.disk(2).slow_down_files("engine", PAUSE);
+    let route = |node, key: u32| world.group_of(node, "many", &key.to_be_bytes()).unwrap();
+    let routes = (0..4000).flat_map(|key| [route(0, key), route(1, key)]);
+    let mut writes: Vec<_> = routes.filter(|(group, _)| group.is_leader()).collect();
+    // The later ranges are empty when the follower reaches its limit.
+    writes.sort_by_key(|(group, _)| group.range_id());
+    for (group, key) in writes {
+        let command = put(key, "v".repeat(1000).into());
+        group.propose(command, deadline_in(PAUSE)).await.unwrap();
+        world.count_completed();
+    }
+
+    let slow = world.raft(2).unwrap();
+    let percent = slow.engine().backlog_bytes() * 100 / slow.engine().memory_bytes_max();
+    assert!((88..95).contains(&percent), "{percent} % used");
+    assert_eq!(slow.throttle_write(1000, deadline_in(PAUSE)).await, Ok(()));
+    world.disk(2).slow_down_files("engine", Duration::ZERO);
+    tokio::time::sleep(10 * PAUSE).await;
+}
+
+#[test]
+fn a_follower_of_many_ranges_keeps_memory_for_its_own_writes() {
+    let name = "a_follower_of_many_ranges_keeps_memory_for_its_own_writes";
+    let settings = Settings {
+        memory_bytes: 1 << 20,
+        purge_entries: 10_000,
+        segment_bytes: 8 << 20,
+        ..Settings::default()
+    };
+    run_all(name, 1, &settings, follow_many_ranges_with_slow_flushes);
 }

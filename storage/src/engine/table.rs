@@ -19,6 +19,9 @@ use super::scan::{ScanPage, ScanRequest, ScanSpec, Snapshot};
 use super::store::Inner;
 use super::{Change, HistoryEntry, Position, Version, import};
 
+/// See [`RangeTable::must_wait`]. Ranges below the lowest limit hold at most 3 % of the unflushed data.
+const SMALL_RANGE_HALVINGS_MAX: usize = 5;
+
 /// A handle to one range's table. Clones share the same table.
 #[derive(Clone)]
 pub struct RangeTable {
@@ -271,14 +274,20 @@ impl RangeTable {
 
     /// Backpressure: whether the writer should call [`RangeTable::freeze`] and
     /// [`RangeTable::wait_for_memory`] before it applies more. True if `percent_max` of the memory
-    /// budget is used, and this range uses at least the average share. Applying itself never blocks.
+    /// budget is used, unless this range is small. Applying itself never blocks.
+    ///
+    /// Small means below the average at first. That limit halves with each further percent, because many
+    /// ranges that grow to the average would fill the rest of the memory.
     ///
     /// Flushes do not depend on the waiting writers, so this cannot deadlock.
     pub fn must_wait(&self, percent_max: usize) -> bool {
         let common = &self.engine.common;
         let used = common.memory_bytes();
-        used.saturating_mul(100) >= common.options.memory_bytes_max.saturating_mul(percent_max)
-            && self.memory_bytes() >= used / self.engine.range_count().max(1)
+        let percent = used.saturating_mul(100) / common.options.memory_bytes_max.max(1);
+        percent.checked_sub(percent_max).is_some_and(|excess| {
+            let average = used / self.engine.range_count().max(1);
+            self.memory_bytes() >= (average >> excess.min(SMALL_RANGE_HALVINGS_MAX)).max(1)
+        })
     }
 
     /// Waits until `position` is durable, or until flushes of other ranges have made
