@@ -72,7 +72,7 @@ impl<E: ReplicaError> From<ProposeError> for AttemptError<E> {
             ProposeError::Unknown => AttemptError::Unknown,
             ProposeError::Reserved => AttemptError::Retryable(E::timed_out()),
             ProposeError::TooLarge { .. } => AttemptError::Rejected(E::too_large(&error)),
-            ProposeError::Overloaded { limit_bytes, .. } => {
+            ProposeError::Overloaded { limit_bytes } => {
                 AttemptError::Rejected(E::memory_full(limit_bytes))
             }
         }

@@ -2,9 +2,9 @@
 //! replayed from the log after a restart.
 //!
 //! Writers are throttled first: starting at three times the flush rate, the allowed rate falls as memory fills.
-//! Once memory is full, writes are rejected with a retry delay. This applies to proposals, and to eventual
-//! writes at their coordinator. Committed entries are always applied (`state_machine` describes how apply
-//! waits).
+//! A write that would time out at that rate proceeds earlier if the free memory can afford it, and is rejected
+//! otherwise. This applies to proposals, and to eventual writes at their coordinator. Committed entries are
+//! always applied (`state_machine` describes how apply waits).
 
 use std::time::Duration;
 
@@ -21,8 +21,6 @@ use crate::group::space_gate::SpaceGate;
 pub struct MemoryFull {
     /// The limit on unflushed data, in bytes.
     pub limit_bytes: usize,
-    /// How long to wait before retrying.
-    pub retry_after: Duration,
 }
 
 /// Fraction of memory in use at which throttling starts. Flushes start at one half.
@@ -30,10 +28,14 @@ const THROTTLE_THRESHOLD: f64 = 0.6;
 /// Writes that are due within the same interval of this length proceed together, at its start. Evenly spaced
 /// writes would each need a Raft round and a log sync, which takes CPU time and disk bandwidth from flushes.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
-/// A write may always wait this long. It is also the longest pause that one write imposes on the next.
-const DELAY_PERMITTED: Duration = Duration::from_millis(500);
-/// A write may wait for half of its remaining time, up to this long. Otherwise it is rejected.
+/// The longest pause that one write imposes on the next.
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// A write may wait for half of its remaining time, up to this long.
 const DELAY_MAX: Duration = Duration::from_secs(2);
+/// Writes that cannot wait for their turn may use this fraction of the free memory per second.
+const EXCESS_FRACTION_PER_SECOND: f64 = 0.1;
+/// In a draining range, they are also limited to this fraction of the flush rate.
+const DRAINING_EXCESS_FACTOR: f64 = 0.5;
 /// The allowed rate at [`THROTTLE_THRESHOLD`], as a multiple of the flush rate.
 const INITIAL_RATE_FACTOR: f64 = 3.0;
 /// A draining range may be written at this fraction of the flush rate.
@@ -41,8 +43,6 @@ const DRAINING_RATE_FACTOR: f64 = 1.0 / 15.0;
 /// Lower bound on that rate, in bytes per second. A node that keeps up flushes only what it admits, so the rate
 /// would otherwise fall until writes time out.
 const DRAINING_RATE_MIN: f64 = (256 << 10) as f64;
-/// The retry delay when memory is full.
-const FULL_RETRY_AFTER: Duration = Duration::from_millis(200);
 /// The estimated flush rate before the first flush, in bytes of memory per second.
 const FLUSH_RATE_INITIAL: f64 = (4 << 20) as f64;
 /// Lower bound on that estimate, which idle periods reduce.
@@ -83,6 +83,8 @@ pub(crate) struct WriteThrottle {
 struct RateState {
     /// When the next write is due.
     next: Instant,
+    /// Until when the budget for writes in excess of the allowed rate is spent.
+    excess_until: Instant,
     /// When the latest group of writes proceeds.
     release: Instant,
     /// The rate at which flushes free memory, in bytes per second.
@@ -99,6 +101,7 @@ impl WriteThrottle {
             space: SpaceGate::default(),
             pace: Mutex::new(RateState {
                 next: now,
+                excess_until: now,
                 release: now,
                 rate: FLUSH_RATE_INITIAL,
                 last_flush: (now, 0),
@@ -121,55 +124,54 @@ impl WriteThrottle {
         (self.memory_used() * 100.0) as u32
     }
 
-    /// Throttles a write of `bytes` bytes, at most until `deadline`.
+    /// Throttles a write of `bytes` bytes, for at most half of the time until `deadline`.
     ///
     /// # Errors
-    /// Memory is full.
+    /// Memory is full, or the waiting writes would soon fill it.
     pub(crate) async fn throttle(
         &self,
         bytes: usize,
         pressure: RangePressure,
         deadline: Instant,
     ) -> Result<(), MemoryFull> {
-        match self.admit(bytes, pressure, deadline) {
-            Ok(None) => Ok(()),
+        if let Some(until) = self.admit(bytes, pressure, deadline)? {
             // Boxed: this is rare, and every write's future would be as large.
-            Ok(Some(until)) => {
-                Box::pin(tokio::time::sleep_until(until.min(deadline))).await;
-                Ok(())
-            }
-            Err(retry_after) => Err(MemoryFull {
-                limit_bytes: self.limit_bytes(),
-                retry_after,
-            }),
+            Box::pin(tokio::time::sleep_until(until)).await;
         }
+        Ok(())
     }
 
     /// Returns when a write of `bytes` bytes may proceed, or `None` if it need not wait.
-    ///
-    /// # Errors
-    /// The write is rejected, and may be retried after the returned delay.
     fn admit(
         &self,
         bytes: usize,
         pressure: RangePressure,
         deadline: Instant,
-    ) -> Result<Option<Instant>, Duration> {
+    ) -> Result<Option<Instant>, MemoryFull> {
         let used = self.memory_used().max(pressure.usage());
         if used < THROTTLE_THRESHOLD && !pressure.is_draining {
             return Ok(None);
         }
+        let limit_bytes = self.limit_bytes();
         if used >= 1.0 {
-            return Err(FULL_RETRY_AFTER);
+            return Err(MemoryFull { limit_bytes });
         }
         let now = Instant::now();
         let mut pace = self.pace.lock();
         pace.measure(now, self.engine.flushed_bytes());
         let start = pace.next.max(now);
-        let delay = start - now;
+        let bytes = (bytes + WRITE_OVERHEAD_BYTES) as f64;
         let remaining = deadline.saturating_duration_since(now);
-        if delay > (remaining / 2).clamp(DELAY_PERMITTED, DELAY_MAX) {
-            return Err(delay);
+        let latest = now + DELAY_MAX.min(remaining / 2);
+        if start > latest {
+            let mut rate = (1.0 - used) * limit_bytes as f64 * EXCESS_FRACTION_PER_SECOND;
+            if pressure.is_draining {
+                rate = rate.min(pace.rate * DRAINING_EXCESS_FACTOR);
+            }
+            if !pace.try_spend_excess(now, bytes / rate) {
+                return Err(MemoryFull { limit_bytes });
+            }
+            return Ok(Some(latest));
         }
         // A flush frees memory only when it ends, and the leaders on other nodes fill it too. With a linear
         // rate, the free memory would shrink exponentially, and run out during a long flush.
@@ -178,9 +180,8 @@ impl WriteThrottle {
         if pressure.is_draining {
             rate = rate.min(DRAINING_RATE_MIN.max(pace.rate * DRAINING_RATE_FACTOR));
         }
-        let cost_seconds = (bytes + WRITE_OVERHEAD_BYTES) as f64 / rate;
-        pace.next =
-            start + Duration::from_secs_f64(cost_seconds.min(DELAY_PERMITTED.as_secs_f64()));
+        let cost_seconds = bytes / rate;
+        pace.next = start + Duration::from_secs_f64(cost_seconds.min(PAUSE_MAX.as_secs_f64()));
         if start >= pace.release + RELEASE_INTERVAL {
             pace.release = start;
         }
@@ -189,6 +190,16 @@ impl WriteThrottle {
 }
 
 impl RateState {
+    /// Spends `seconds` of the budget for excess writes, unless it would then be spent beyond [`DELAY_MAX`].
+    fn try_spend_excess(&mut self, now: Instant, seconds: f64) -> bool {
+        let spent = self.excess_until.duration_since(now).as_secs_f64() + seconds;
+        let is_affordable = spent <= DELAY_MAX.as_secs_f64();
+        if is_affordable {
+            self.excess_until = now + Duration::from_secs_f64(spent);
+        }
+        is_affordable
+    }
+
     /// Flushes free memory in large steps, so the estimate is updated only after a step. Each step is
     /// weighted by its duration, because small flushes of other files end during a large one.
     fn measure(&mut self, now: Instant, flushed: u64) {
@@ -309,7 +320,7 @@ mod tests {
         let end = Instant::now() + Duration::from_secs(1);
         let mut count = 0;
         while Instant::now() < end && count < MANY {
-            match backlog.admit(1000, pressure, end) {
+            match backlog.admit(1000, pressure, end + DELAY_MAX) {
                 Ok(None) => {}
                 Ok(Some(until)) => tokio::time::sleep_until(until).await,
                 Err(_) => return count,
@@ -333,6 +344,39 @@ mod tests {
             }
         };
         futures::future::join_all((0..16).map(|_| writer())).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_queue_is_rejected_only_when_it_would_fill_the_memory() {
+        let limit = 32 << 20;
+        let (backlog, table) = open(limit);
+        while backlog.memory_percent() < 97 {
+            put(&table);
+        }
+        let now = Instant::now();
+        let admit = |_| backlog.admit(300, followers(0), now + Duration::from_secs(5));
+        let releases: Vec<_> = (0..MANY).map(admit).map_while(Result::ok).collect();
+        assert!(releases.len() >= 512, "{}", releases.len());
+        assert!(releases.len() * 300 < (limit - table.backlog_bytes()) / 3);
+        assert_eq!(releases.last(), Some(&Some(now + DELAY_MAX)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_delays_many_writers_without_rejecting_them() {
+        let (backlog, _table) = open(EngineOptions::default().memory_bytes_max);
+        let draining = RangePressure {
+            is_draining: true,
+            ..RangePressure::default()
+        };
+        let started = Instant::now();
+        let writer = async |_| {
+            for _ in 0..10 {
+                let deadline = Instant::now() + Duration::from_secs(5);
+                assert_eq!(backlog.throttle(4096, draining, deadline).await, Ok(()));
+            }
+        };
+        futures::future::join_all((0..256).map(writer)).await;
+        assert!(started.elapsed() > Duration::from_secs(15));
     }
 
     #[tokio::test(start_paused = true)]

@@ -135,8 +135,6 @@ pub enum ProposeError {
     Overloaded {
         /// The limit on unflushed data, in bytes.
         limit_bytes: usize,
-        /// How long to wait before retrying.
-        retry_after: Duration,
     },
     /// A replica has no space for the data that the command adds. No effect.
     #[error(transparent)]
@@ -444,7 +442,6 @@ impl Group {
             let held = self.backlog.throttle(bytes.len(), pressure, deadline);
             held.await.map_err(|full| ProposeError::Overloaded {
                 limit_bytes: full.limit_bytes,
-                retry_after: full.retry_after,
             })?;
         }
         if admission.needs_space {
