@@ -285,7 +285,7 @@ impl PendingRequest<'_> {
     }
 
     /// The remaining time, capped at the attempt timeout, which doubles after each attempt that
-    /// timed out. `None` if the deadline leaves no time for another attempt.
+    /// needed more time. `None` if the deadline leaves no time for another attempt.
     fn attempt_timeout(&self) -> Option<Duration> {
         let remaining = self.timeout.saturating_sub(self.started.elapsed());
         let doubled = 1_u32 << self.timeouts.min(16);
@@ -334,7 +334,7 @@ impl PendingRequest<'_> {
                 None => {}
             }
         }
-        self.timeouts += u32::from(is_timeout(&failure));
+        self.timeouts += u32::from(needs_more_time(&failure));
         self.best_failure.record(&failure);
         self.last_failure = Some(failure);
         if !untried {
@@ -438,13 +438,14 @@ impl PendingRequest<'_> {
 }
 
 /// Whether the attempt might have succeeded with more time.
-fn is_timeout(failure: &Failure) -> bool {
+fn needs_more_time(failure: &Failure) -> bool {
     match failure {
         Failure::Lost { timed_out, .. } => *timed_out,
         // An eventual request that runs out of time reports the replicas that it lacks.
+        // An overloaded node queues only the writes that have time to wait.
         Failure::Refused(error) => matches!(
             error.reason,
-            Some(Reason::TimedOut | Reason::HoldersMissing)
+            Some(Reason::TimedOut | Reason::HoldersMissing | Reason::Overloaded)
         ),
         Failure::NotSent { .. } => false,
     }

@@ -16,8 +16,8 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// detected after twice this time.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
-/// Timeout of a request's first attempt. It doubles after each attempt that times out, so that slow
-/// requests can still complete.
+/// Timeout of a request's first attempt. It doubles after each attempt that times out or meets overload,
+/// so that slow requests can still complete.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The probe delay is how long an attempt waits before its endpoint is sent a health check, and how

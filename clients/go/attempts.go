@@ -16,7 +16,7 @@ const (
 	timeoutMax = time.Hour
 	// The server's message size limit. It fits a value of the maximum size, its key and the other fields.
 	messageBytesMax = 24 << 20
-	// The timeout of the first attempt. It doubles after each attempt that times out.
+	// The timeout of the first attempt. It doubles after each attempt that times out or meets overload.
 	attemptTime = time.Second
 	// A shorter attempt would likely time out, and turn a definite rejection into an unknown outcome.
 	retryTimeMin = 50 * time.Millisecond
@@ -133,7 +133,9 @@ func (r *retryState) failed(last *failure) (time.Duration, error) {
 		}
 	}
 	// An eventual request that runs out of time reports the replicas that it lacks.
-	if last.isTimeout || last.rejection != nil && last.rejection.Reason == "HOLDERS_MISSING" {
+	// An overloaded node queues only the writes that have time to wait.
+	if last.isTimeout || last.rejection != nil &&
+		(last.rejection.Reason == "HOLDERS_MISSING" || last.rejection.Reason == "OVERLOADED") {
 		r.timeouts++
 	}
 	if r.best == nil || last.priority() >= r.best.priority() {

@@ -248,6 +248,17 @@ func TestUnknownKeyspaceIsRetriedOnAnotherNode(t *testing.T) {
 	equal(t, failed(t, err).Attempts, 2)
 }
 
+func TestTimeoutDoublesAfterOverload(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		put := newPut(t, 1)
+		_, err := try(t, put, rejection("OVERLOADED", EffectNone))
+		must(t, err)
+		_, timeout, err := put.begin()
+		must(t, err)
+		equal(t, timeout, 2*time.Second)
+	})
+}
+
 func TestTimeoutDoublesAndServerErrorsTakePriority(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		put := newPut(t, 1)

@@ -106,6 +106,20 @@ async fn timed_out_write_has_unknown_effect_and_a_handle() {
 }
 
 #[tokio::test]
+async fn attempts_get_more_time_after_overload() {
+    let cluster = Cluster::start(1);
+    let mut faults = vec![Fault::Refuse("OVERLOADED", "none"); 4];
+    faults.push(Fault::Delay(Duration::from_millis(1500)));
+    cluster.faults(faults);
+    let client = cluster.client_with(|options| {
+        options.attempt_timeout = Duration::from_secs(1);
+        options.timeout = HANG_TIMEOUT;
+    });
+    client.put("k", "v").await.unwrap();
+    assert_eq!(cluster.received().len(), 5);
+}
+
+#[tokio::test]
 async fn timed_out_read_has_no_effect() {
     let cluster = Cluster::start(1);
     cluster.hang(0);

@@ -168,6 +168,13 @@ def test_attempt_timeout_doubles_after_a_timeout():
     assert error.value.effect == Effect.UNKNOWN
 
 
+def test_attempt_timeout_doubles_after_overload():
+    retry = new_retry_state(clock=Clock())
+    retry.begin()
+    retry.failed(rejection("OVERLOADED"))
+    assert retry.begin()[1] == 2
+
+
 def test_failed_connection_has_no_effect():
     retry = new_retry_state()
     retry.begin()

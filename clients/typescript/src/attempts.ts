@@ -24,7 +24,7 @@ import { type Destination, Router } from "./routing.js";
 const TIMEOUT_MAX_MS = 3_600_000;
 /** The server's message size limit. It fits a value of the maximum size, its key and the other fields. */
 export const MESSAGE_MAX_BYTES = 24 << 20;
-/** The timeout of the first attempt. It doubles after each attempt that times out. */
+/** The timeout of the first attempt. It doubles after each attempt that times out or meets overload. */
 const ATTEMPT_MS = 1000;
 /** A shorter attempt would likely time out, and turn a definite rejection into an unknown outcome. */
 const RETRY_MS_MIN = 50;
@@ -146,7 +146,9 @@ export class RetryState {
       if (isNodeFault) endpoints.markFailed(this.#to.index);
     }
     // An eventual request that runs out of time reports the replicas that it lacks.
-    if (failure.isTimeout || rejection?.reason === "HOLDERS_MISSING") this.#timeouts++;
+    // An overloaded node queues only the writes that have time to wait.
+    const needsMoreTime = rejection?.reason === "HOLDERS_MISSING" || rejection?.reason === "OVERLOADED";
+    if (failure.isTimeout || needsMoreTime) this.#timeouts++;
     this.#bestFailure = moreInformative(this.#bestFailure, failure);
     if (!hasUntried) {
       this.#visited.clear();

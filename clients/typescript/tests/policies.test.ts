@@ -215,6 +215,13 @@ test("attempt timeout doubles after a timeout", () => {
   assert.throws(() => retry.begin(), { reason: "NO_ANSWER", effect: "unknown" });
 });
 
+test("attempt timeout doubles after overload", () => {
+  const retry = newRetryState({ clock: { now: 100 } });
+  retry.begin();
+  retry.failed(rejection("OVERLOADED", "none", true));
+  assert.equal(retry.begin().timeout, 2000);
+});
+
 test("failed connection has no effect", () => {
   const retry = newRetryState();
   retry.begin();

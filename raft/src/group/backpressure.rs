@@ -28,11 +28,11 @@ const THROTTLE_THRESHOLD: f64 = 0.6;
 /// Writes that are due within the same interval of this length proceed together, at its start. Evenly spaced
 /// writes would each need a Raft round and a log sync, which takes CPU time and disk bandwidth from flushes.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
-/// The longest pause that one write imposes on the next.
-const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// A write may wait for half of its remaining time, up to this long.
-const DELAY_MAX: Duration = Duration::from_secs(2);
-/// Writes that cannot wait for their turn may use this fraction of the free memory per second.
+/// A write may always wait this long. It is also the longest pause that one write imposes on the next.
+const DELAY_PERMITTED: Duration = Duration::from_millis(500);
+/// A write may wait for half of its remaining time, up to this long. A gateway resends a forwarded write after 1.5 s.
+const DELAY_MAX: Duration = Duration::from_millis(1250);
+/// Writes that are not due even then may use this fraction of the free memory per second.
 const EXCESS_FRACTION_PER_SECOND: f64 = 0.1;
 /// In a draining range, they are also limited to this fraction of the flush rate.
 const DRAINING_EXCESS_FACTOR: f64 = 0.5;
@@ -124,7 +124,7 @@ impl WriteThrottle {
         (self.memory_used() * 100.0) as u32
     }
 
-    /// Throttles a write of `bytes` bytes, for at most half of the time until `deadline`.
+    /// Throttles a write of `bytes` bytes, at most until `deadline`.
     ///
     /// # Errors
     /// Memory is full, or the waiting writes would soon fill it.
@@ -136,7 +136,7 @@ impl WriteThrottle {
     ) -> Result<(), MemoryFull> {
         if let Some(until) = self.admit(bytes, pressure, deadline)? {
             // Boxed: this is rare, and every write's future would be as large.
-            Box::pin(tokio::time::sleep_until(until)).await;
+            Box::pin(tokio::time::sleep_until(until.min(deadline))).await;
         }
         Ok(())
     }
@@ -162,16 +162,17 @@ impl WriteThrottle {
         let start = pace.next.max(now);
         let bytes = (bytes + WRITE_OVERHEAD_BYTES) as f64;
         let remaining = deadline.saturating_duration_since(now);
-        let latest = now + DELAY_MAX.min(remaining / 2);
-        if start > latest {
+        let delay_max = (remaining / 2).clamp(DELAY_PERMITTED, DELAY_MAX);
+        if start > now + delay_max {
             let mut rate = (1.0 - used) * limit_bytes as f64 * EXCESS_FRACTION_PER_SECOND;
             if pressure.is_draining {
                 rate = rate.min(pace.rate * DRAINING_EXCESS_FACTOR);
             }
-            if !pace.try_spend_excess(now, bytes / rate) {
+            // A shorter delay would not slow the writer enough. Clients retry with a longer timeout.
+            if delay_max < DELAY_MAX || !pace.try_spend_excess(now, bytes / rate) {
                 return Err(MemoryFull { limit_bytes });
             }
-            return Ok(Some(latest));
+            return Ok(Some(now + DELAY_MAX));
         }
         // A flush frees memory only when it ends, and the leaders on other nodes fill it too. With a linear
         // rate, the free memory would shrink exponentially, and run out during a long flush.
@@ -181,7 +182,8 @@ impl WriteThrottle {
             rate = rate.min(DRAINING_RATE_MIN.max(pace.rate * DRAINING_RATE_FACTOR));
         }
         let cost_seconds = bytes / rate;
-        pace.next = start + Duration::from_secs_f64(cost_seconds.min(PAUSE_MAX.as_secs_f64()));
+        pace.next =
+            start + Duration::from_secs_f64(cost_seconds.min(DELAY_PERMITTED.as_secs_f64()));
         if start >= pace.release + RELEASE_INTERVAL {
             pace.release = start;
         }
@@ -320,7 +322,7 @@ mod tests {
         let end = Instant::now() + Duration::from_secs(1);
         let mut count = 0;
         while Instant::now() < end && count < MANY {
-            match backlog.admit(1000, pressure, end + DELAY_MAX) {
+            match backlog.admit(1000, pressure, end) {
                 Ok(None) => {}
                 Ok(Some(until)) => tokio::time::sleep_until(until).await,
                 Err(_) => return count,
@@ -354,9 +356,15 @@ mod tests {
             put(&table);
         }
         let now = Instant::now();
-        let admit = |_| backlog.admit(300, followers(0), now + Duration::from_secs(5));
-        let releases: Vec<_> = (0..MANY).map(admit).map_while(Result::ok).collect();
-        assert!(releases.len() >= 512, "{}", releases.len());
+        let admit_all = |timeout_seconds| {
+            let deadline = now + Duration::from_secs(timeout_seconds);
+            let admit = |_| backlog.admit(300, followers(0), deadline).ok();
+            (0..MANY).map_while(admit).collect::<Vec<_>>()
+        };
+        // First attempts must leave the budget to retries.
+        assert!(admit_all(1).len() < 100);
+        let releases = admit_all(4);
+        assert!(releases.len() >= 350, "{}", releases.len());
         assert!(releases.len() * 300 < (limit - table.backlog_bytes()) / 3);
         assert_eq!(releases.last(), Some(&Some(now + DELAY_MAX)));
     }
@@ -376,7 +384,7 @@ mod tests {
             }
         };
         futures::future::join_all((0..256).map(writer)).await;
-        assert!(started.elapsed() > Duration::from_secs(15));
+        assert!(started.elapsed() > 8 * DELAY_MAX);
     }
 
     #[tokio::test(start_paused = true)]

@@ -23,7 +23,7 @@ from ._routing import Attempt, Router
 TIMEOUT_MAX_SECONDS = 3600.0
 # The server's message size limit. It fits a value of the maximum size, its key and the other fields.
 MESSAGE_MAX_BYTES = 24 << 20
-# The timeout of the first attempt. It doubles after each attempt that times out.
+# The timeout of the first attempt. It doubles after each attempt that times out or meets overload.
 ATTEMPT_SECONDS = 1.0
 # A shorter attempt would likely time out, and turn a definite rejection into an unknown outcome.
 RETRY_SECONDS_MIN = 0.05
@@ -149,8 +149,9 @@ class RetryState:
             if is_node_fault:
                 endpoints.mark_failed(self._attempt.index)
         # An eventual request that runs out of time reports the replicas that it lacks.
+        # An overloaded node queues only the writes that have time to wait.
         self._timeouts += failure.is_timeout or (
-            rejection is not None and rejection.reason == "HOLDERS_MISSING"
+            rejection is not None and rejection.reason in {"HOLDERS_MISSING", "OVERLOADED"}
         )
         if self._best_failure is None or failure.priority >= self._best_failure.priority:
             self._best_failure = failure
