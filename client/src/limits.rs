@@ -16,7 +16,7 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// detected after twice this time.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
-/// Timeout of a request's first attempt. It doubles after each attempt that times out or meets overload,
+/// Timeout of a request's first attempt. It doubles after each timeout or `OVERLOADED` error,
 /// so that slow requests can still complete.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -16,7 +16,7 @@ const (
 	timeoutMax = time.Hour
 	// The server's message size limit. It fits a value of the maximum size, its key and the other fields.
 	messageBytesMax = 24 << 20
-	// The timeout of the first attempt. It doubles after each attempt that times out or meets overload.
+	// The timeout of the first attempt. It doubles after each timeout or OVERLOADED error.
 	attemptTime = time.Second
 	// A shorter attempt would likely time out, and turn a definite rejection into an unknown outcome.
 	retryTimeMin = 50 * time.Millisecond

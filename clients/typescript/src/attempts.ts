@@ -24,7 +24,7 @@ import { type Destination, Router } from "./routing.js";
 const TIMEOUT_MAX_MS = 3_600_000;
 /** The server's message size limit. It fits a value of the maximum size, its key and the other fields. */
 export const MESSAGE_MAX_BYTES = 24 << 20;
-/** The timeout of the first attempt. It doubles after each attempt that times out or meets overload. */
+/** The timeout of the first attempt. It doubles after each timeout or OVERLOADED error. */
 const ATTEMPT_MS = 1000;
 /** A shorter attempt would likely time out, and turn a definite rejection into an unknown outcome. */
 const RETRY_MS_MIN = 50;

@@ -2,7 +2,7 @@
 //! replayed from the log after a restart.
 //!
 //! Writers are throttled first: starting at three times the flush rate, the allowed rate falls as memory fills.
-//! A write that would time out at that rate proceeds earlier if the free memory can afford it, and is rejected
+//! A write that would time out at that rate proceeds earlier if enough memory is free, and is rejected
 //! otherwise. This applies to proposals, and to eventual writes at their coordinator. Committed entries are
 //! always applied (`state_machine` describes how apply waits).
 
@@ -127,7 +127,7 @@ impl WriteThrottle {
     /// Throttles a write of `bytes` bytes, at most until `deadline`.
     ///
     /// # Errors
-    /// Memory is full, or the waiting writes would soon fill it.
+    /// Memory is full, the excess budget is spent, or `deadline` is too close to wait in the queue.
     pub(crate) async fn throttle(
         &self,
         bytes: usize,

@@ -23,7 +23,7 @@ from ._routing import Attempt, Router
 TIMEOUT_MAX_SECONDS = 3600.0
 # The server's message size limit. It fits a value of the maximum size, its key and the other fields.
 MESSAGE_MAX_BYTES = 24 << 20
-# The timeout of the first attempt. It doubles after each attempt that times out or meets overload.
+# The timeout of the first attempt. It doubles after each timeout or OVERLOADED error.
 ATTEMPT_SECONDS = 1.0
 # A shorter attempt would likely time out, and turn a definite rejection into an unknown outcome.
 RETRY_SECONDS_MIN = 0.05
