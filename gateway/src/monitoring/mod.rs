@@ -66,13 +66,13 @@ mod tests {
         let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         let mut emitted = BTreeSet::new();
         for part in [
-            "cluster/src",
-            "etcd/src",
+            "crates/cli/src",
+            "crates/cluster/src",
+            "crates/etcd/src",
             "eventual/src",
             "gateway/src",
             "raft/src",
-            "server/src",
-            "src",
+            "crates/server/src",
             "storage/src",
         ] {
             let files = walkdir::WalkDir::new(workspace.join(part)).into_iter();

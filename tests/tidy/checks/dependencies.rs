@@ -235,7 +235,7 @@ fn linux_is_named_in_one_crate() {
         "inotify",
     ];
     // The lab's network namespaces exist only on Linux.
-    let exempt = ["platform/", "jepsen/lab/", "tests/"];
+    let exempt = ["crates/platform/", "jepsen/lab/", "tests/"];
     let mut found = Vec::new();
     for (path, text) in rust_files() {
         if path.contains("src/") && !exempt.iter().any(|dir| path.starts_with(dir)) {

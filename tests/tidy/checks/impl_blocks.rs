@@ -10,7 +10,7 @@ use crate::tokens::{Token, tokenize};
 const EXCEPTIONS: &[(&str, &str)] = &[
     ("Cached", "client/src/config/"),
     ("Client", "client/src/"),
-    ("EtcdStore", "etcd/src/snapshot/"),
+    ("EtcdStore", "crates/etcd/src/snapshot/"),
     ("EventualNode", "eventual/src/"),
     ("Inner", "eventual/src/"),
     ("LocalWriter", "eventual/src/"),

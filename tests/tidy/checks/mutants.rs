@@ -10,7 +10,7 @@ use crate::tokens::{starts_with, tokenize};
 
 /// The variants of `Bug` in `quorate::planted::TABLE`, by name. Read from the source to avoid building Quorate.
 fn planted() -> BTreeMap<String, String> {
-    let source = read("src/planted.rs");
+    let source = read("crates/cli/src/planted.rs");
     let (_, table) = source.split_once("pub const TABLE").unwrap();
     let (table, _) = table.split_once("\n];").unwrap();
     let parse = |entry: &str| {
@@ -45,8 +45,8 @@ fn every_planted_bug_has_a_test() {
         .into_iter()
         .filter(|(name, _)| !not_in_lab.contains(&format!("{name:?}")));
     let mut tested: BTreeSet<String> = in_lab.map(|(_, variant)| variant).collect();
-    // The models in `types/tests` have bugs of their own, some with the same names.
-    for (path, text) in rust_files().filter(|(path, _)| !path.starts_with("types/tests/")) {
+    // The models in `crates/types/tests` have bugs of their own, some with the same names.
+    for (path, text) in rust_files().filter(|(path, _)| !path.starts_with("crates/types/tests/")) {
         tested.extend(
             test_identifiers(&path, &text)
                 .into_iter()
@@ -54,7 +54,7 @@ fn every_planted_bug_has_a_test() {
         );
     }
 
-    let source = read("types/src/planted.rs");
+    let source = read("crates/types/src/planted.rs");
     let (_, body) = source.split_once("pub enum Bug {").unwrap();
     let tokens = tokenize(body.split_once("\n}").unwrap().0);
     let variants = tokens

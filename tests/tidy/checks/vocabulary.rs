@@ -35,20 +35,20 @@ const KEPT: [(&str, &[&str]); 9] = [
         &[
             "client/",
             "jepsen/lab/src/run.rs",
-            "src/cli/cluster/keyspace.rs",
+            "crates/cli/src/cli/cluster/keyspace.rs",
         ],
     ),
-    ("patience", &["client/", "server/src/links/side.rs"]),
+    ("patience", &["client/", "crates/server/src/links/side.rs"]),
     // Names in `log.proto`.
     ("Heir", &["proto/", "raft/src/"]),
-    ("heirs", &["proto/", "raft/src/", "cluster/src/catalog"]),
-    ("founders", &["proto/", "cluster/src/catalog"]),
+    ("heirs", &["proto/", "raft/src/", "crates/cluster/src/catalog"]),
+    ("founders", &["proto/", "crates/cluster/src/catalog"]),
     // An upgrade stage in the output of the command line.
-    ("under-way", &["src/cli/cluster/upgrade.rs"]),
+    ("under-way", &["crates/cli/src/cli/cluster/upgrade.rs"]),
     // A flag of `tests/mutants/run`.
     ("--innocent", &["tests/mutants/run", "docs/"]),
     // A method of the Prometheus exporter.
-    ("run_upkeep", &["gateway/", "server/"]),
+    ("run_upkeep", &["gateway/", "crates/server/"]),
     // The name of a background job.
     ("engine-heirs", &["storage/src/engine/split.rs"]),
 ];

@@ -1,5 +1,5 @@
 //! Tests of schema checks. Inputs that exhaust resources are in
-//! `server/tests/nodes/cluster/fuzz/amplifiers.rs`.
+//! `crates/server/tests/nodes/cluster/fuzz/amplifiers.rs`.
 
 use super::*;
 

@@ -23,7 +23,7 @@ const RATE_MAX: f64 = 20_000.0;
 const ETCD: &str = "etcd";
 const ETCD_HINT: &str = "pass --etcd-binary FILE, set ETCD=FILE, or put etcd in PATH; get it from your \
     system's package (etcd-server on Debian), an etcd release, or \
-     `bench/fetch etcd`, which builds one from Go modules";
+     `tests/bench/fetch etcd`, which builds one from Go modules";
 
 /// The store under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -72,7 +72,7 @@ fn texts() {
         });
         check(
             seed,
-            include_str!("../../../../../gateway/tests/jwt/keys.json"),
+            include_str!("../../../../../../gateway/tests/jwt/keys.json"),
             |input| JwtKeys::parse(input).is_ok(),
         );
     });

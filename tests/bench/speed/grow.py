@@ -2,7 +2,7 @@
 """Measures the impact on clients while a cluster grows and shrinks.
 
     cargo build --release
-    python3 bench/speed/grow.py target/release/quorate [--megabytes 1000] [--ranges 100] [--rate 250]
+    python3 tests/bench/speed/grow.py target/release/quorate [--megabytes 1000] [--ranges 100] [--rate 250]
 
 Three nodes get data on both paths, in one range that splits by itself. Then clients write at a steady rate:
 with no moves, while two nodes join and receive replicas, and while the first node is drained.

@@ -2,7 +2,7 @@
 """Measures a build against the performance goals, an earlier release and other stores, in alternating turns.
 
     cargo build --release
-    bench/speed/goals.py target/release/quorate --baseline OLD $(bench/fetch etcd) [--short]
+    tests/bench/speed/goals.py target/release/quorate --baseline OLD $(tests/bench/fetch etcd) [--short]
 
 Prints a Markdown table of medians. Ratios are computed within a turn. Parentheses hold the range of the
 values, or a 95 % confidence interval if there are nine or more. Progress goes to standard error. Only one
@@ -50,7 +50,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--etcd", default="", help="etcd's server binary")
     parser.add_argument("--etcd-benchmark", default="", help="a build of go.etcd.io/etcd/v3/tools/benchmark")
     parser.add_argument("--cassandra", default="", help="the directory of Cassandra's jars; needs Java 17")
-    parser.add_argument("--side-by-side", default="", help="a release build of bench/side-by-side")
+    parser.add_argument("--side-by-side", default="", help="a release build of tests/bench/side-by-side")
     parser.add_argument(
         "--rows",
         nargs="+",

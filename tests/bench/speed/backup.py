@@ -2,7 +2,7 @@
 """Measures backup and restore: duration, memory, and the p99 of concurrent puts.
 
     cargo build --release
-    python3 bench/speed/backup.py target/release/quorate [--megabytes 1000] [--rate 250]
+    python3 tests/bench/speed/backup.py target/release/quorate [--megabytes 1000] [--rate 250]
 
 Three nodes hold values of 16 KB in 16 ranges. Clients put at a steady rate: alone, during a full backup,
 and during `backup follow`. Then a new cluster is restored, and its keys are counted.

@@ -103,13 +103,13 @@ impl FuzzClient {
             user_claim: "sub".to_owned(),
         };
         let keys =
-            JwtKeys::parse(include_bytes!("../../../../../gateway/tests/jwt/keys.json")).unwrap();
+            JwtKeys::parse(include_bytes!("../../../../../../gateway/tests/jwt/keys.json")).unwrap();
         guarded.world.gateways[0]
             .authorizer()
             .accept_jwts(options, keys);
         let mut tokens = vec![guarded.user("app", &["all"]).await; 9];
         tokens.extend(
-            include_str!("../../../../../gateway/tests/jwt/tokens.txt")
+            include_str!("../../../../../../gateway/tests/jwt/tokens.txt")
                 .lines()
                 .map(str::to_owned),
         );

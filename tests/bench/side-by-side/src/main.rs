@@ -1,6 +1,6 @@
 //! Runs one load against the given endpoints of etcd or Cassandra, and prints the result as JSON.
 //!
-//! The generator, the options and the output are those of `quorate bench`. `bench/speed/goals.py` starts
+//! The generator, the options and the output are those of `quorate bench`. `tests/bench/speed/goals.py` starts
 //! the stores and compares them.
 
 mod cassandra;

@@ -2,7 +2,7 @@
 """Measures the cost of idle ranges on three nodes.
 
 cargo build --release
-python3 bench/speed/idle.py target/release/quorate [--ranges 10000] [--mode strong]
+python3 tests/bench/speed/idle.py target/release/quorate [--ranges 10000] [--mode strong]
 """
 
 import time

@@ -2,7 +2,7 @@
 """Measures the impact on clients of splitting a range and merging it again.
 
     cargo build --release
-    python3 bench/speed/split.py target/release/quorate [--rate 500] [--keys 100000] [--times 9]
+    python3 tests/bench/speed/split.py target/release/quorate [--rate 500] [--keys 100000] [--times 9]
 
 Three nodes hold one range. Clients write at a steady rate, first as a baseline, then while the range
 is split repeatedly, then while the parts are merged. The slowest put shows how long keys were unavailable.

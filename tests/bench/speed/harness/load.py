@@ -24,7 +24,7 @@ class Target(Protocol):
 
 @dataclass(frozen=True)
 class ForeignTarget:
-    """Servers that get their load from a command of `bench/side-by-side`. They have no keyspaces."""
+    """Servers that get their load from a command of `tests/bench/side-by-side`. They have no keyspaces."""
 
     generator: str
     command: str

@@ -4,4 +4,4 @@ import sys
 from pathlib import Path
 
 # The port allocator is shared with the test scripts.
-sys.path.append(str(Path(__file__).resolve().parents[3] / "tests"))
+sys.path.append(str(Path(__file__).resolve().parents[3]))

@@ -2,7 +2,7 @@
 """Compares query times with SQLite and DuckDB on the same rows, and measures the p99 of concurrent puts.
 
     cargo build --release
-    python3 bench/speed/sql.py target/release/quorate [--keys 10000000] [--rate 250]
+    python3 tests/bench/speed/sql.py target/release/quorate [--keys 10000000] [--rate 250]
 
 Three nodes hold readings of 100 devices as JSON, in four ranges. They are exported to a key-value table:
 as CSV for SQLite, and as Parquet for DuckDB. Each engine gets an index on one field. All three must return

@@ -5,7 +5,7 @@ Fails if a watch misses a change, a probe fails, or the node needs more than 500
 The hard limit of open files must be at least 20,000.
 
 cargo build --release
-python3 bench/speed/http_watches.py target/release/quorate [--watches 10000]
+python3 tests/bench/speed/http_watches.py target/release/quorate [--watches 10000]
 """
 
 import asyncio

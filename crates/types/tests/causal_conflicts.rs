@@ -9,7 +9,7 @@ use quorate_types::causal::{
 };
 use quorate_types::{Actor, ConflictPolicy, Timestamp};
 
-const PAGE: &str = include_str!("../../docs/reference/conflicts.md");
+const PAGE: &str = include_str!("../../../docs/reference/conflicts.md");
 const KEY: Bytes = Bytes::from_static(b"key");
 
 struct Script {
